@@ -78,6 +78,7 @@ nav:
           - how-to/trackers.md
       - In a hospital:
           - how-to/node.md
+          - how-to/backup.md
           - how-to/pacs.md
           - how-to/pull.md
           - how-to/experiments.md

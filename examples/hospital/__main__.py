@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import signal
 import sys
 import time
@@ -116,6 +117,7 @@ def main() -> int:
         parser.error(f"{out} is not empty; choose another --out")
     for number in (signal.SIGTERM, signal.SIGHUP):  # the nodes would outlive the demo
         signal.signal(number, signal.default_int_handler)
+    os.environ["XDG_STATE_HOME"] = str(out / "state")  # for the copies of the privacy ledgers
     torch.set_num_threads(1)
     try:
         faults = run_demo(out, choose_pacs(options.pacs), options.executor, options.days)

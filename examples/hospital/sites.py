@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -128,7 +127,6 @@ class HospitalSite:
         with (self.home / "node.log").open("ab") as log:
             self.process = process = subprocess.Popen(
                 [*P2PFTL, "run", federation.file, *options],
-                env=os.environ | {"XDG_STATE_HOME": str(self.home.absolute() / "state")},
                 cwd=self.home,
                 stdin=subprocess.DEVNULL,
                 stdout=log,

@@ -20,6 +20,7 @@ from p2pftl import __version__
 from p2pftl.cli import audit, cache, compare, doctor, figures, models
 from p2pftl.cli.errors import ErrorHandlingGroup, close_stdout, flush_stdout
 from p2pftl.cli.hospital import node, participation, site
+from p2pftl.cli.hospital.backup import backup, confirm_restore
 from p2pftl.cli.hospital.pacs import models as pacs_models
 from p2pftl.cli.hospital.pacs.pull import pull
 from p2pftl.cli.hospital.pacs.study import study
@@ -422,6 +423,8 @@ for site_command in (
     participation.decline,
     study,
     withdraw,
+    backup,
+    confirm_restore,
     *pacs_models.COMMANDS,
 ):
     site.app.command()(site_command)

@@ -97,11 +97,14 @@ class SampleIdentity:
         patient: hashes of the patient's identifiers, the most reliable first. May be empty.
         images: fingerprint of the image's pixels, or of each slice of a volume
         lacks_patient_id: whether the sample is from a DICOM study that names no patient
+        given_ids: hashes of the IDs as the table or header gives them, by which an operator
+            withdraws the patient
     """
 
     patient: tuple[bytes, ...]
     images: tuple[bytes, ...]
     lacks_patient_id: bool = False
+    given_ids: tuple[bytes, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -181,12 +184,14 @@ class Shard:
     Attributes:
         test: test samples; the same for all twins, except with the data source `domains`
         own_test: the test samples that come from this twin's site
+        withdrawn: number of training samples that a live site has removed for withdrawals
     """
 
     train: tuple[Sample, ...]
     validation: tuple[Sample, ...]
     test: tuple[Sample, ...]
     own_test: tuple[Sample, ...] = ()
+    withdrawn: int = 0
 
     def find_own_test_rows(self) -> tuple[int, ...]:
         """Return the indices in `test` of the test samples from this twin's site.

@@ -47,6 +47,12 @@ def make_sample_identity(
     )
 
 
+def hash_given_ids(ids: Iterable[str]) -> tuple[bytes, ...]:
+    """Hash the non-empty IDs for `SampleIdentity.given_ids`."""
+    texts = (text.strip().encode(errors="surrogatepass") for text in ids)
+    return tuple(hashlib.sha256(text).digest() for text in texts if text)
+
+
 def name_patient_by_path(file: Path, root: str) -> str:
     """Return a file's path relative to `root`, as a stable name for an unnamed patient."""
     return os.path.relpath(file, os.path.expanduser(root))

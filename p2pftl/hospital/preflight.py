@@ -30,6 +30,7 @@ from p2pftl.hospital.pacs.answers.service import check_destination
 from p2pftl.hospital.pacs.intake.service import check_intake
 from p2pftl.hospital.pacs.settings import PacsSettings
 from p2pftl.hospital.privacy.budget import check_budget, describe_budget
+from p2pftl.hospital.privacy.ledger_file import detect_restore, is_unused_copy
 from p2pftl.hospital.privacy.shared_profile import share_profile
 from p2pftl.hospital.site_plan import SitePlan, plan_site, read_site_data
 from p2pftl.reporting.results.evaluation.confounding import assess_site_confounding
@@ -71,6 +72,9 @@ def check_site(admission: AdmittedSite) -> Iterator[CheckResult]:
     yield CheckResult(
         "federation", f"signature, hashes, this site's keys and format {FORMAT_VERSION}"
     )
+    if reason := detect_restore(site):
+        verdict = "note" if is_unused_copy(site) else "FAILED"
+        yield CheckResult("restore", f"{reason}; run p2pftl site confirm-restore", verdict)
     yield CheckResult("disk", check_disk(admission))
     # A relay has no plan, so it estimates the message size at 4 bytes per parameter.
     message_bytes = 4 * terms.outline.shared

@@ -24,9 +24,10 @@ from p2pftl.hospital.pacs.training_data import (
     make_source_for_stored_studies,
     select_series,
 )
+from p2pftl.hospital.privacy.exclusions import drop_excluded_samples
 from p2pftl.hospital.privacy.patients import needs_patient_ids
 from p2pftl.hospital.privacy.sealed_cohort import get_sealed_data_hashes
-from p2pftl.hospital.privacy.twin_ledger import TrainingPatients, TwinLedger
+from p2pftl.hospital.privacy.twin_ledger import TwinLedger
 from p2pftl.hospital.site_split import split_patients
 from p2pftl.scenario.participant_factory import ParticipantFactory
 from p2pftl.scenario.schema import Scenario
@@ -100,6 +101,7 @@ def list_received_studies(
         series, notes = _limit_series(series, scenario, site.config.twins[name].max_samples)
         catalogue, more = _list_valid_series(scenario, name, series)
         shard = split_patients(site, scenario, catalogue, keep=keep)
+        catalogue, shard = drop_excluded_samples(site, catalogue, shard)
         return StudySnapshot(catalogue, shard, (*notes, *more, *catalogue.notes))
     except DataError as error:
         if error.code == codes.DISK_FULL:
@@ -190,7 +192,7 @@ class PacsTwinFactory:
                 if error.code == codes.DISK_FULL:
                     raise
                 return replace(read(()), notes=(f"its studies cannot be read: {error.code}",))
-            ledger.unbooked = TrainingPatients.from_shard(studies.catalogue, studies.shard)
+            ledger.track_samples(studies.catalogue, studies.shard)
             return replace(
                 studies, cohorts=cohorts, description=factory.describe_twin(name, cohorts)
             )

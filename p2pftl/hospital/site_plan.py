@@ -32,6 +32,7 @@ from p2pftl.hospital.membership.federation_file import (
 )
 from p2pftl.hospital.membership.site import SITE_FILE, Site, SiteTwin, open_site
 from p2pftl.hospital.membership.source_model import read_source_weights
+from p2pftl.hospital.privacy.exclusions import drop_excluded_samples
 from p2pftl.hospital.privacy.patients import (
     drop_unidentified_studies,
     group_files_into_patients,
@@ -321,6 +322,7 @@ def load_twin_data(
         catalogue = scope_file_names_to_twin(catalogue, name)
     if obeys_seal:
         catalogue, shard = keep_sealed_samples(site, name, catalogue, shard)
+    catalogue, shard = drop_excluded_samples(site, catalogue, shard)
     if len(shard.train) > twin.max_samples:
         problem = (
             f"the twin has {len(shard.train):,} training images,"

@@ -33,6 +33,7 @@ from p2pftl.experiments.runner.run_pass import ExecutionOutcome, make_run_planne
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.hospital.admission import AdmittedSite, find_run_folder
 from p2pftl.hospital.data_locations import check_data_locations, record_data_locations
+from p2pftl.hospital.folder_twin import FolderTwinFactory
 from p2pftl.hospital.live_run import LiveResults, ParticipantHosts, open_hosts
 from p2pftl.hospital.live_scenario import make_live_participant_factory
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal, read_end_date
@@ -51,11 +52,13 @@ from p2pftl.hospital.node.view import VIEW_FILE, NetworkView, serve_metrics
 from p2pftl.hospital.organiser import get_today
 from p2pftl.hospital.preflight import check_disk
 from p2pftl.hospital.privacy.budget import check_budget, make_ledger_opener
+from p2pftl.hospital.privacy.ledger_file import check_not_restored
 from p2pftl.hospital.privacy.shared_profile import share_profile
 from p2pftl.hospital.received import PacsTwinFactory
 from p2pftl.hospital.site_pacs import ANSWER_HOST, SitePacs
 from p2pftl.hospital.site_page import PAGE_FILE
 from p2pftl.hospital.site_plan import SitePlan, plan_site, read_site_data
+from p2pftl.hospital.withdrawal import delete_restored_images
 from p2pftl.reporting.report.pages.run_report import write_run_report
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.results.event_log import EVENTS_FILE
@@ -95,6 +98,8 @@ def run_site(
     """
     site = admission.site
     folder = admission.folder
+    delete_restored_images(site)
+    check_not_restored(site)
     if _has_left(site, admission.file.terms):
         return RunOutcome(folder, [DECLINED])
     if is_federation_over(site, admission.file.terms):
@@ -455,7 +460,11 @@ class _SiteRun:
         assert self.plan is not None
         host = self.hosts.by_name[name]
         least = self.node.site.config.limits.min_patients
-        if received := await host.call(Host.get_samples):
+        received = await host.call(Host.get_samples)
+        reads_files = not self.node.site.config.twins[name].learns_from_scanner
+        if received and reads_files and received[1] == self.plan.twins[name].shards[name]:
+            received = None  # nobody has withdrawn
+        if received:
             self.plan = self.plan.replace_samples(name, *received)
             self.results.replace_test_set(name, self.plan.combined_plan)
             await asyncio.to_thread(self._profile_data, name)
@@ -643,11 +652,12 @@ class _SiteRun:
             identities = plan.catalogue.map_identities()
             factory = replace(factory, open_ledger=opener, identities=identities)
         build: Callable[[str], Any] = factory
+        # The factory is sent to another process, so it gets a site without loaded keys or sinks.
+        plain_site = replace(site, config=replace(site.config, sinks=()))
         if name in site.config.scanners and site.config.twins[name].learns_from_scanner:
-            # The factory is sent to another process, so it gets a site without loaded keys or
-            # sinks.
-            plain_site = replace(site, config=replace(site.config, sinks=()))
             build = PacsTwinFactory(replace(factory, shards={}, identities={}), plain_site)
+        elif name in site.config.twins:
+            build = FolderTwinFactory(factory, plain_site, plan.catalogue)
         return HostedParticipant(
             self.hosts.by_name[name], build, accumulator, partial(self._save_between_rounds, name)
         )

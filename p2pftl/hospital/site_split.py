@@ -2,22 +2,13 @@
 
 from __future__ import annotations
 
-import fcntl
-import json
 from dataclasses import replace
 
-from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError
-from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.hospital.holdout import split_site, split_site_independently
 from p2pftl.hospital.membership.site import Site
+from p2pftl.hospital.privacy.ledger_file import open_decisions
 from p2pftl.scenario.schema import Scenario
-from p2pftl.simulation.checkpoint_store import translate_disk_errors
-
-# All twins and federations share one record, because a model may later provide the initial weights
-# of another federation.
-SPLIT_FILE = "split.json"
 
 
 def split_patients(site: Site, scenario: Scenario, catalogue: Catalogue, *, keep: bool) -> Shard:
@@ -26,26 +17,19 @@ def split_patients(site: Site, scenario: Scenario, catalogue: Catalogue, *, keep
     With `keep`, the assignments of new patients are saved too. See `split_site`.
 
     Raises:
-        P2pftlError: E502 if the saved split is damaged, E509 if the disk is full, or any error of
-            `split_site`
+        P2pftlError: any error of `open_decisions` or `split_site`
     """
     data = scenario.data
-    file = site.folder / SPLIT_FILE
-    # Take a lock: the twins of a site run in separate processes and may share patients.
-    with translate_disk_errors("the split"), site.secret_file.open() as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        try:
-            earlier = dict(json.loads(file.read_text(encoding="ascii"))) if file.exists() else {}
-        except (OSError, ValueError):
-            problem = "the saved assignment of patients to training and test sets cannot be read"
-            raise CheckpointError(
-                codes.DAMAGED_STATE, problem, where=str(file), fix="restore it from a backup"
-            ) from None
+    # All twins and federations share one record, because a model may later provide the initial
+    # weights of another federation.
+    with open_decisions(site) as ledger:
+        earlier = ledger.read_decisions("split")
         arguments = (catalogue, site.secret, data.test, data.validation, earlier)
         if scenario.privacy:
             shard, record = split_site_independently(*arguments)
         else:
             shard, record = split_site(*arguments, is_stratified=True)
         if keep and record != earlier:
-            write_atomically(file, json.dumps(record), mode=0o600, durable=True)
+            ledger.write_decisions("split", dict(record.items() - earlier.items()))
+            ledger.commit()
     return replace(shard, own_test=())

@@ -81,7 +81,9 @@ def plan_privacy(
     plans = [scenario.transfer.plan(round, layout) for round in range(scenario.rounds)]
     planned = {}
     for name, shard in shards.items():
-        by_round = [count_steps(len(shard.train), scenario.training, plan) for plan in plans]
+        # A withdrawal changes neither noise nor sampling rate, so that the steps still add up.
+        samples = len(shard.train) + shard.withdrawn
+        by_round = [count_steps(samples, scenario.training, plan) for plan in plans]
         # Steps that a crash undoes have still spent privacy budget.
         per_crash = scenario.checkpoint.every * max(by_round)
         steps = sum(by_round) + per_crash * len(simulated_network.crashes(name))
@@ -105,7 +107,7 @@ def _choose_mechanism(
 ) -> GaussianMechanism:
     """Calibrate a subsampled Gaussian mechanism with `batch` images per step on average."""
     units = group_privacy_units(shard.train, privacy.unit)
-    rate = min(1.0, batch / len(shard.train))
+    rate = min(1.0, batch / (len(shard.train) + shard.withdrawn))
     _check_delta(privacy, name, len(units))
     noise = privacy.noise or find_noise_multiplier(rate, privacy.epsilon, steps, privacy.delta)
     if noise is None:

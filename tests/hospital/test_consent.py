@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import shutil
 import stat
 import zipfile
 from collections.abc import Callable
@@ -22,6 +21,7 @@ from p2pftl.hospital.membership.cards import MemberList
 from p2pftl.hospital.membership.federation_file import read_federation, write_federation
 from p2pftl.hospital.membership.records import Signed, format_fingerprint
 from p2pftl.hospital.membership.site import open_site
+from tests.support.hospital.copies import copy_sites
 from tests.support.hospital.nodes import (
     SCENARIO,
     federate,
@@ -54,7 +54,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def federated_sites(template: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Three sites and their federation; the data stay in the template."""
     monkeypatch.setenv("RAN", str(tmp_path / "ran"))
-    return shutil.copytree(template, tmp_path / "federated_sites")
+    return copy_sites(template, tmp_path / "federated_sites")
 
 
 def get_fingerprint(federated_sites: Path) -> str:

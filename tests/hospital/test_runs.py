@@ -17,6 +17,7 @@ from p2pftl.core import codes, events
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.reporting.results.event_log import read_events
 from tests.support.data.ct_volume import make_volume, write_nifti
+from tests.support.hospital.copies import read_split
 from tests.support.hospital.nodes import (
     SCENARIO,
     federate,
@@ -208,7 +209,7 @@ def test_stopped_node_resumes_despite_new_patients_and_corrupt_event_log(tmp_pat
     (run,) = tmp_path.glob("north/site/lung-*")
     assert stopped.exit_code == 124, stopped.output
     assert json.loads((run / "summary.json").read_text())["status"] == "interrupted"
-    split = json.loads((tmp_path / "north/site/split.json").read_text())
+    split = read_split(tmp_path / "north/site")
     write_pictures(tmp_path / "new", 3, learnable=True)
     for file in (tmp_path / "new").rglob("*.png"):
         file.rename(tmp_path / "north/a" / file.parent.name / f"new-{file.name}")
@@ -218,7 +219,7 @@ def test_stopped_node_resumes_despite_new_patients_and_corrupt_event_log(tmp_pat
     assert result.exit_code == 0, result.output
     log = [event for _, event in read_events(run / "events.msgpack") if event.twin == "ct-01"]
     assert [event.round for event in log if isinstance(event, events.RoundDone)] == [*range(12)]
-    assert json.loads((tmp_path / "north/site/split.json").read_text()).items() > split.items()
+    assert read_split(tmp_path / "north/site").items() > split.items()
     tested = sum(
         map(
             sum,
@@ -263,7 +264,7 @@ def test_twin_below_minimum_patient_count_shares_no_class_statistics(tmp_path: P
     by_twin = summary["evaluation"]["classifier"]["subgroups"]["site"]
     assert {name: scores["images"] for name, scores in by_twin.items()} == tested
     assert load_model(file.parent / "models/ct-02.safetensors").card["familiar"] is None
-    split = (tmp_path / "north/site/split.json").read_bytes()
+    split = read_split(tmp_path / "north/site")
     assert p2pftl(tmp_path, "report", file.parent, "--images").exit_code == 0
     assert f"of {tested['ct-01']} test image" in (file.parent / "cases.html").read_text()
-    assert (tmp_path / "north/site/split.json").read_bytes() == split
+    assert read_split(tmp_path / "north/site") == split

@@ -142,6 +142,7 @@ def test_backup_restore_does_not_roll_back_privacy_spend_or_restart_counter(
     spent = west.find(events.PrivacySpent)[-1].steps
     shutil.rmtree(west.site)
     backup.rename(west.site)
+    west.type("site", "confirm-restore", "--yes")
     known = len(west.find(events.PrivacySpent))
     west.host.cut()  # so that it hears of its past only after its twin has started
     west.start()

@@ -50,6 +50,7 @@ RUN_ELSEWHERE = {
     "docs/tutorials/own-images.md": "tests/project/test_distribution.py",
     "docs/tutorials/three-hospitals.md": "tests/project/test_docs_live.py",
     "docs/how-to/node.md": "tests/project/test_docs_live.py",
+    "docs/how-to/backup.md": "tests/hospital/privacy/test_restore.py",
     "docs/how-to/pacs.md": "tests/project/test_docs_live.py",
     "docs/how-to/experiments.md": "tests/hospital/privacy/nodes/test_life_cycle.py",
     "docs/how-to/publish.md": "tests/hospital/privacy/nodes/test_public_scores.py",

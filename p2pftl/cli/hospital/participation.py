@@ -21,9 +21,11 @@ def seal(
 ) -> int:
     """Show this site's patients and their privacy cost, and fix them as the cohort to share."""
     from p2pftl.hospital.consortium.experiments import find_experiment
+    from p2pftl.hospital.consortium.restore import end_hold
     from p2pftl.hospital.consortium.sealing import preview_cohort_to_seal
     from p2pftl.hospital.membership.decisions import DecisionStore
     from p2pftl.hospital.membership.site import open_site
+    from p2pftl.hospital.privacy.ledger_file import is_unused_copy
 
     target = find_experiment(open_site(folder), experiment)
     name = target.terms.name
@@ -33,10 +35,17 @@ def seal(
     print_table(preview.costs)
     for note in preview.notes:
         print_text(f"note {note}")
+    if confirms_copy := is_unused_copy(target.site):
+        print_text(
+            "warning this site folder is a copy. By sealing you confirm that its original has"
+            " released, withdrawn and declined nothing; otherwise run p2pftl site confirm-restore"
+        )
     if not yes:
         action = f"release these patients for {name}"
         prompts.require_confirmation(action, "the cohort was not sealed")
     DecisionStore(target.site.folder, target.site.experiment).record_cohort_seal(preview.seal)
+    if confirms_copy:
+        end_hold(target.site)
     later = "follow in batches, at the same cost" if continuous else "stay out until the next seal"
     print_text(f"sealed the cohort of {name}; later patients {later}")
     print_text("while the node runs, p2pftl site status shows who is awaited")

@@ -238,9 +238,11 @@ def status(
     from p2pftl.hospital.membership.records import format_fingerprint
     from p2pftl.hospital.node.view import read_view
     from p2pftl.hospital.privacy.budget import describe_budget
+    from p2pftl.hospital.privacy.ledger_file import check_not_restored
     from p2pftl.reporting.results.profiles import tabulate_profiles_for_terminal
 
     site, consent = find_federation(folder, federation)
+    check_not_restored(site)  # the saved view is that of the backup
     terms = consent.terms
     view = read_view(find_run_folder(site, terms))
     ends = read_end_date(site.folder, terms)
@@ -425,6 +427,7 @@ def federate(
 ) -> int:
     """As the organiser, write the federation file that all sites run."""
     from p2pftl.hospital.membership.site import open_site
+    from p2pftl.hospital.privacy.ledger_file import check_not_restored
 
     # The command has four forms: create a federation, propose a follow-up, update, or prolong.
     creates = bool(files or out or settings or after)
@@ -446,6 +449,7 @@ def federate(
             fix=fix,
         )
     site = open_site(folder)
+    check_not_restored(site)  # an old member list would bring removed members back
     if prolong:
         _prolong(site, prolong, days)
     elif update and close_roster:

@@ -334,6 +334,7 @@ def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
         names=(remove_institution_suffix(patient),),
         row=entry.row or NO_ROW,
         class_name=class_name,
+        given_ids=(entry.header.patient, (entry.row or NO_ROW).patient),
         scanner=entry.header.scanner,
         slice_mm=entry.header.thickness or 0.0,
         series=(entry.header.study, entry.header.series),

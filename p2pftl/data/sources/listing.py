@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import Literal
@@ -15,6 +15,7 @@ from p2pftl.data.cohort import Catalogue, Group, Sample, SampleIdentity, SiteSou
 from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.manifest import Manifest, ManifestRow
 from p2pftl.data.patients import (
+    hash_given_ids,
     hash_samples,
     make_sample_identity,
     merge_linked_patient_keys,
@@ -43,6 +44,7 @@ class ListedItem:
             grey and colour experiments, to keep its split and its privacy budget.
         dicom_patient: patient in the header of a volume whose table names no patients
         line: location of the manifest line that lists the item or its folder
+        given_ids: the patient's IDs in the table and the header, if `names` spells them otherwise
     """
 
     file: Path
@@ -65,6 +67,7 @@ class ListedItem:
     grey_fingerprint: bytes = b""
     dicom_patient: str = ""
     line: str = ""
+    given_ids: Sequence[str] = ()
 
 
 class CopyRule(Enum):
@@ -272,7 +275,8 @@ def build_catalogue(
 
 def _identify_item(item: ListedItem) -> SampleIdentity:
     images = (item.grey_fingerprint,) if item.grey_fingerprint else item.fingerprints
-    return make_sample_identity(item.names, images, item.lacks_patient_id)
+    identity = make_sample_identity(item.names, images, item.lacks_patient_id)
+    return replace(identity, given_ids=hash_given_ids(item.given_ids or item.names))
 
 
 def explain_missing_patients(advice: str) -> DataWarning:

@@ -40,6 +40,11 @@ class PrivateRecordExchange(RecordExchange):
         twin = self.twin
         self.store.drop_former_members()
         own = np.frombuffer(twin.ledger.read_state(), "<f4")
+        if twin.ledger.has_lost_release():
+            # With the lowest version, the later record that the peers hold replaces this one.
+            if (twin.name, STATISTICS) not in self.store.records:
+                self.store.sign_and_store(STATISTICS, own, least_version=1)
+            return
         if (rows := find_releasable_images(twin)).any():
             release = compute_batch(twin, rows, noise_share=1.0)
             grown = (release + own if len(own) else release).astype("<f4")

@@ -17,7 +17,7 @@ from p2pftl.data.cohort import Sample
 from p2pftl.hospital.admission import find_run_folder
 from p2pftl.hospital.consortium.experiments import SiteExperiment
 from p2pftl.hospital.data_locations import check_data_locations
-from p2pftl.hospital.membership.decisions import Seal
+from p2pftl.hospital.membership.decisions import DecisionStore, Seal
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.pacs.pull_problems import describe_pull_problems
 from p2pftl.hospital.pacs.training_data import has_unfinished_pull, select_series
@@ -69,17 +69,7 @@ def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -
     """
     site = experiment.site
     _check_can_seal(experiment, is_continuous=is_continuous)
-    check_data_locations(site, experiment.terms)
-    values, path = read_extracted_terms(find_run_folder(site, experiment.terms))
-    cohorts = {}
-    digests = {}
-    for name, twin in site.config.twins.items():
-        if twin.learns_from_scanner:
-            scenario = load_site_scenario(values, path)
-            cohorts[name], digests[name] = _list_received_cohort(scenario, site, name)
-        else:
-            cohorts[name] = load_twin_data(values, path, site, name, keep=False, obeys_seal=False)
-            digests[name] = frozenset(hash_samples(site, cohorts[name].catalogue))
+    cohorts, digests = list_cohorts(experiment)
     notes = [f"{name}: {note}" for name, one in cohorts.items() for note in one.catalogue.notes]
     if site.config.pacs:
         with closing(site.open_store()) as store:
@@ -92,6 +82,29 @@ def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -
     return CohortSealPreview(
         seal, _tabulate_classes(cohorts), _tabulate_costs(experiment, cohorts), notes
     )
+
+
+def list_cohorts(
+    experiment: SiteExperiment,
+) -> tuple[dict[str, Federation], dict[str, frozenset[bytes]]]:
+    """Return each twin's present data for an experiment, sealed or not, and their digests.
+
+    Raises:
+        P2pftlError: if the data cannot be read, or belong to another experiment
+    """
+    site = experiment.site
+    check_data_locations(site, experiment.terms)
+    values, path = read_extracted_terms(find_run_folder(site, experiment.terms))
+    cohorts = {}
+    digests = {}
+    for name, twin in site.config.twins.items():
+        if twin.learns_from_scanner:
+            scenario = load_site_scenario(values, path)
+            cohorts[name], digests[name] = _list_received_cohort(scenario, site, name)
+        else:
+            cohorts[name] = load_twin_data(values, path, site, name, keep=False, obeys_seal=False)
+            digests[name] = frozenset(hash_samples(site, cohorts[name].catalogue))
+    return cohorts, digests
 
 
 def _check_can_seal(experiment: SiteExperiment, *, is_continuous: bool) -> None:
@@ -127,7 +140,9 @@ def _list_obstacles(experiment: SiteExperiment) -> Iterator[tuple[str, str]]:
             yield f"a pull for {terms.name} has not finished", fix
     with open_transaction(site, verify=True) as ledger:
         has_released = terms.experiment_key in read_release_costs(ledger)
-    if has_released and not terms.outline.new_studies:
+    # A restore can lose the seal, without which the twins have no data for their own heads.
+    is_sealed = DecisionStore(site.folder, terms.experiment_key).read_cohort_seal() is not None
+    if has_released and is_sealed and not terms.outline.new_studies:
         fix = "further patients need a new experiment"
         yield f"this site has already released its one batch for {terms.name}", fix
 

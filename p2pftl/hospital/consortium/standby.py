@@ -31,6 +31,8 @@ def should_wait_for_next_experiment(admission: AdmittedSite, error: P2pftlError)
 
     The node waits if the federation has expired, or if an approved experiment failed to start.
     """
+    if error.code == codes.SITE_RESTORED:
+        return False
     has_begun = (admission.folder / EVENTS_FILE).exists()
     is_approved = admission.file.terms.sequel is not None
     return error.code == codes.FEDERATION_ENDED or (is_approved and not has_begun)

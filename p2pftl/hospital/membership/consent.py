@@ -37,6 +37,7 @@ from p2pftl.hospital.membership.privacy_terms import (
 from p2pftl.hospital.membership.records import Count, Signed, StrictModel
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.membership.site_files import CONSENTS_FOLDER
+from p2pftl.hospital.privacy.ledger_file import read_decisions, record_decisions
 from p2pftl.scenario.load import DATA_PATTERN, iterate_strings
 from p2pftl.scenario.parsing.validation import PATH_KEYS
 from p2pftl.scenario.parsing.yaml_text import KeyPath
@@ -69,7 +70,7 @@ class Consent(StrictModel):
 
 
 class ConsentStore:
-    """Stores a site's consent to one federation and the newest member list on disk.
+    """Stores a site's consent to one federation, and in the ledger the newest member list.
 
     A running node rereads these files, so confirmations take effect without a restart.
     """
@@ -77,7 +78,7 @@ class ConsentStore:
     def __init__(self, site: Site, terms: Terms) -> None:
         self.terms = terms
         self._file = site.folder / CONSENTS_FOLDER / f"{terms.experiment_key}.json"
-        self._members_file = self._file.with_suffix(".members")
+        self._site = site
         self._next_file = self._file.with_suffix(".next")
         self._site_folder = site.folder
         self.decisions = DecisionStore(site.folder, terms.experiment_key)
@@ -106,12 +107,18 @@ class ConsentStore:
         Raises:
             UsageError: E640 if it is missing or damaged
         """
-        return _read_consent(self._file)
+        consent = _read_consent(self._file)
+        verdicts = read_decisions(self._site, "card")
+        cards = [card for card in consent.cards if verdicts.get(self._name_card(card)) != "revoked"]
+        return consent.model_copy(update={"cards": tuple(cards)})
 
     def update_confirmed_cards(self, cards: Iterable[str], revoked: Iterable[str] = ()) -> None:
         """Confirm and revoke site cards, given their fingerprints."""
+        verdicts = dict.fromkeys(cards, "confirmed") | dict.fromkeys(revoked, "revoked")
+        record_decisions(self._site, "card", {self._name_card(c): verdicts[c] for c in verdicts})
         earlier = self.read_consent()
-        confirmed = tuple(sorted({*cards, *earlier.cards} - {*revoked}))
+        added = {card for card in verdicts if verdicts[card] == "confirmed"}
+        confirmed = tuple(sorted({*added, *earlier.cards}))
         self._write(self._file, earlier.model_copy(update={"cards": confirmed}))
 
     def record_next_experiment(self, successor: Path) -> None:
@@ -155,17 +162,18 @@ class ConsentStore:
             self.update_confirmed_cards(
                 (), [card.fingerprint for card in before if card not in members.listed.cards]
             )
-        confirmed = _read_consent(self._file).cards if self.is_given else ()
+        confirmed = self.read_consent().cards if self.is_given else ()
         if frozenset(confirmed) != members.confirmed:
             members.set_confirmed_fingerprints(confirmed)
         if saved != members.signed:
-            self._write(self._members_file, members.signed)
+            content = members.signed.model_dump_json()
+            record_decisions(self._site, "members", {self.terms.experiment_key: content})
 
     def load_members(self) -> Members:
         """Load the saved member list, marking the sites that the operator has confirmed."""
         signed = self._read_members()
         if signed is None:
-            raise _refuse_damaged(self._members_file)
+            raise _refuse_damaged(self._file)
         members = Members(self.terms.fingerprint, self.terms.organiser, signed)
         self.reload_members(members)
         return members
@@ -174,13 +182,12 @@ class ConsentStore:
         serials = [_read_consent(file).serial for file in self._file.parent.glob("*.json")]
         return max(serials, default=-1) + 1
 
+    def _name_card(self, fingerprint: str) -> str:
+        return f"{self.terms.experiment_key} {fingerprint}"
+
     def _read_members(self) -> Signed | None:
-        try:
-            return Signed.model_validate_json(self._members_file.read_bytes())
-        except FileNotFoundError:
-            return None
-        except (OSError, ValueError):
-            raise _refuse_damaged(self._members_file) from None
+        content = read_decisions(self._site, "members").get(self.terms.experiment_key)
+        return Signed.model_validate_json(content) if content else None
 
     def _write(self, file: Path, record: StrictModel) -> None:
         with translate_disk_errors("the consent"):

@@ -2,9 +2,9 @@
 
     consents/EXPERIMENT.seal        the cohort that may be released (`site seal`)
     consents/EXPERIMENT.prolonged   a later end date that the operator has approved
-    consents/EXPERIMENT.declined    the site does not take part (`site decline`)
 
-A running node rereads these files, so a decision takes effect without a restart.
+A decline (`site decline`) is in the privacy ledger, so that no restore undoes it. A running node
+rereads all of these, so a decision takes effect without a restart.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.hospital.membership.cards import Prolongation, SiteCard
 from p2pftl.hospital.membership.federation_file import Terms
 from p2pftl.hospital.membership.records import Key, Name, StrictModel
-from p2pftl.hospital.membership.site_files import CONSENTS_FOLDER
+from p2pftl.hospital.membership.site_files import CONSENTS_FOLDER, SiteFiles
+from p2pftl.hospital.privacy.ledger_file import read_decisions, record_decisions
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 R = TypeVar("R", bound=StrictModel)
@@ -57,17 +58,19 @@ class DecisionStore:
     def __init__(self, site_folder: Path, experiment_key: str) -> None:
         self._folder = site_folder.absolute() / CONSENTS_FOLDER
         self._key = experiment_key
+        self._site_folder = site_folder.absolute()
 
     @property
     def is_declined(self) -> bool:
-        return self._locate("declined").exists()
+        return self._key in read_decisions(SiteFiles(self._site_folder), "declined")
 
     def record_decline(self, declined: DeclinedExperiment) -> None:
         """Record permanently that this site has withdrawn from the experiment.
 
         The site releases nothing more for it.
         """
-        self._write("declined", declined)
+        site = SiteFiles(self._site_folder)
+        record_decisions(site, "declined", {self._key: declined.model_dump_json()})
 
     def read_cohort_seal(self) -> Seal | None:
         """Read which patient data the operator last approved for sharing statistics.
@@ -114,8 +117,8 @@ def read_end_date(site_folder: Path, terms: Terms) -> date:
 
 def list_declined_experiments(site_folder: Path) -> list[DeclinedExperiment]:
     """Return all experiments that a site has declined."""
-    files = sorted(site_folder.absolute().glob(f"{CONSENTS_FOLDER}/*.declined"))
-    return [record for file in files if (record := _read_record(file, DeclinedExperiment))]
+    records = read_decisions(SiteFiles(site_folder), "declined").values()
+    return [DeclinedExperiment.model_validate_json(record) for record in records]
 
 
 def _read_record(file: Path, kind: type[R]) -> R | None:

@@ -29,6 +29,8 @@ from p2pftl.hospital.membership.certificates import (
 from p2pftl.hospital.membership.site_files import SiteFiles
 from p2pftl.hospital.pacs.settings import PacsSettings, ScannerRule, split_address
 from p2pftl.hospital.pacs.store import StudyStore
+from p2pftl.hospital.privacy.exclusions import open_cleaned_store
+from p2pftl.hospital.privacy.restore_hold import mark_as_original
 from p2pftl.scenario.parsing.error_messages import explain_validation_error
 from p2pftl.scenario.parsing.validation import PolicyField, SectionField, parse_dataclass
 from p2pftl.scenario.parsing.yaml_text import Document, parse_yaml, read_document
@@ -344,7 +346,7 @@ class Site(SiteFiles):
 
     def open_store(self) -> StudyStore:
         """Open the store of the received studies; the caller closes it."""
-        return StudyStore(self.folder, self.secret, self.experiment)
+        return open_cleaned_store(self, self.experiment)
 
     def make_card(self) -> SiteCard:
         """Build the site card from the site's current settings and public keys.
@@ -419,6 +421,7 @@ def create_site(
         site.add_missing_keys()
         write_key_files(site.identity_file.parent, "site", PrivateKeys())
         write_identity(site.identity_file, site.config.name)
+        mark_as_original(site)
         write_atomically(folder / SITE_FILE, text, mode=0o600, durable=True)
     except OSError as error:
         raise _refuse_unwritable(folder, error) from None

@@ -30,7 +30,14 @@ from p2pftl.hospital.network.spool import MessageId
 from p2pftl.hospital.network.status import StatisticsSharingStatus, TwinState, TwinStatus
 from p2pftl.hospital.network.transport_state import AsyncNotifier, TransportState
 from p2pftl.hospital.node.cycles import CyclePlanner
-from p2pftl.hospital.node.host import Host, HostDied, HostHandle, HostOutputs, InboxMessage
+from p2pftl.hospital.node.host import (
+    DataWithdrawn,
+    Host,
+    HostDied,
+    HostHandle,
+    HostOutputs,
+    InboxMessage,
+)
 from p2pftl.hospital.node.presence import PresenceTracker
 from p2pftl.hospital.node.status_accumulator import StatusAccumulator
 from p2pftl.hospital.node.sum_waiting import SecureSumScheduler, StatisticsSharingProgress
@@ -133,6 +140,7 @@ class ParticipantDriver:
         self._held: set[MessageId] = set()  # in the twin's mailbox, and so still on disk
         self._known_seats: object = None
         self._known_steps = 0
+        self._checked_status = TwinStatus()
         self._tell_alone_at = math.inf
         self._recorded: Counter[tuple[str, bool]] = Counter()  # messages, see `_record`
 
@@ -151,6 +159,8 @@ class ParticipantDriver:
         earlier = self._recall_earlier()
         keys = ("incarnation", "steps", "epsilon")
         highest = {key: max(getattr(status, key), getattr(earlier, key)) for key in keys}
+        if earlier != self._checked_status and earlier.release:  # it may prove a lost release
+            highest["release"] = earlier.release
         return status.model_copy(update=highest)
 
     def enqueue_message(self, message: MessageId) -> None:
@@ -180,6 +190,9 @@ class ParticipantDriver:
                 await self._run_incarnation()
             except* HostDied:
                 self._record_notice(f"the process of {self.name} died; it is started again", "bad")
+            except* DataWithdrawn:
+                self._failures = 0
+                self._record_notice(f"{self.name} starts again without withdrawn images", "info")
             except* _Superseded:
                 board = self.node.transport_state.board
                 if not (board.is_copy or board.has_duplicate_node(board.site)):
@@ -197,6 +210,7 @@ class ParticipantDriver:
         await self.host.call(Host.build_participant, self._factory, node.folder)
         self._set_state("ready")
         while not node.started.is_set():
+            await self._check_known_releases()
             await self._follow_release()
             with suppress(TimeoutError):
                 await asyncio.wait_for(node.started.wait(), IDLE_SECONDS)
@@ -323,11 +337,17 @@ class ParticipantDriver:
             self._known_seats = seats, awaited
             self._push(self.node.clock(), io.MembersChanged())
 
+    async def _check_known_releases(self) -> None:
+        while (earlier := self._recall_earlier()) != self._checked_status:
+            await self.host.call(Host.check_known_releases, earlier)
+            self._checked_status = earlier
+
     async def _follow_earlier_starts(self) -> None:
         """Update the twin's DP-SGD step and restart counts after restoring an outdated backup.
 
         The counts come from other sites, and may arrive only after the twin has started.
         """
+        await self._check_known_releases()
         while (steps := self._recall_earlier().steps) > self._known_steps:
             await self.host.call(Host.charge_unrecorded_dp_sgd_steps, steps)
             self._known_steps = steps

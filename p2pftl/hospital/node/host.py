@@ -30,7 +30,7 @@ from p2pftl.experiments.runner.final_models import save_final_models, store_froz
 from p2pftl.experiments.runner.public_model import save_public_model
 from p2pftl.experiments.runner.run_folder import LOCAL_BASELINE_FOLDER, PRIVACY_FOLDER, STATE_FOLDER
 from p2pftl.hospital.network.spool import MessageId
-from p2pftl.hospital.network.status import StatisticsSharingStatus
+from p2pftl.hospital.network.status import StatisticsSharingStatus, TwinStatus
 from p2pftl.hospital.node.append_log import SENT_FOLDER, AppendLog
 from p2pftl.hospital.node.local_baseline import LocalBaseline
 from p2pftl.hospital.node.sum_waiting import StatisticsSharingProgress
@@ -110,6 +110,8 @@ class Host:
         """Call a method by name. Errors are stripped of patient data and returned, not raised."""
         try:
             return getattr(self, method)(*args, **kwargs)
+        except DataWithdrawn:
+            return DataWithdrawn()
         except Exception as error:
             return convert_error(self.name, error)
 
@@ -159,6 +161,8 @@ class Host:
 
     def report_sharing_progress(self) -> StatisticsSharingProgress | None:
         """Return the twin's progress in sharing batches of statistics, or None if it has none."""
+        if self._link is None:  # received studies are read again before each round
+            self._check_withdrawals()
         has_new_data = self._follow_seal()
         status = StatisticsSharingStatus(cohort=self._seal.state if self._seal else "ready")
         if self._batch_sum is None:
@@ -206,7 +210,42 @@ class Host:
         if self._seal:
             self._seal.begin_round()
         if self._ledger:
+            self._check_withdrawals()
             self._ledger.charge_training_patients()
+
+    def _check_withdrawals(self) -> None:
+        if self._ledger and self._ledger.has_excluded_samples():
+            raise DataWithdrawn
+
+    def _clear_for_release(self, outputs: list[io.Output], is_in_round: bool) -> bool:
+        """Return whether the messages among `outputs` may leave. The ledger checks batches itself.
+
+        Raises:
+            DataWithdrawn: if the outputs may stem from a patient who has withdrawn
+        """
+        if self._ledger is None or self._ledger.is_batched:
+            return True
+        # A trained model that is not sent in this round is sent in a later one.
+        if not any(isinstance(one, io.Send | events.TrainingFinished) for one in outputs):
+            return True
+        if is_in_round:
+            self._check_withdrawals()
+        return self._ledger.allows_release()
+
+    def check_known_releases(self, earlier: TwinStatus) -> None:
+        """Raise E655 if the twin's status before a restore shows a batch that the ledger lacks."""
+        ledger = self._ledger
+        if not (ledger and ledger.is_batched) or ledger.has_lost_release():
+            return
+        is_missing = earlier.epsilon > 0 and ledger.read_statistics_epsilon() is None
+        if self._batch_sum and (status := earlier.release):
+            state = self._batch_sum.contributor.read_saved_state()
+            sums = status.sums + status.awaits_scores
+            is_missing |= len(state.totals) < sums
+            has_masked = state.open is not None or state.totals_at_answer >= sums
+            is_missing |= bool(status.open_sum) and not has_masked
+        if is_missing:
+            raise ledger.hold_for_unknown_release()
 
     def _load_studies(self, link: LiveScannerLink) -> None:
         if link.load_studies():
@@ -215,9 +254,9 @@ class Host:
             self.peer.best_model = None  # it was scored on a different validation set
 
     def get_samples(self) -> tuple[Catalogue, Shard] | None:
-        """Return the received studies that the twin has now; None if its data are fixed."""
+        """Return the samples that the twin has now; None in a rehearsal, where they are fixed."""
         if self._link is None:
-            return None
+            return self._ledger.samples if self._ledger else None
         if not self._link.current_data().version:  # it was started again between two cycles
             self._follow_seal()
             self._link.check_for_new_studies()
@@ -287,8 +326,13 @@ class Host:
         # Each sent message produces a receipt, which is fed back as a further input.
         inputs: deque[io.Input] = deque([first])
         while inputs:
-            for output in peer.handle(now, inputs.popleft()):
+            is_in_round = isinstance(peer, Twin) and peer.current_round is not None
+            outputs = peer.handle(now, inputs.popleft())
+            may_send = self._clear_for_release(outputs, is_in_round)
+            for output in outputs:
                 match output:
+                    case io.Send() if not may_send:
+                        inputs.append(io.Receipt(output.number, None))
                     case io.Send():
                         is_request = peer.settings.exchange and output.header.kind != "update"
                         there = reachable | serving if is_request else reachable
@@ -447,6 +491,10 @@ class HostDied(Exception):
     """The process that runs a twin or the cloud has died."""
 
 
+class DataWithdrawn(Exception):
+    """A twin holds a withdrawn patient. It drops its round, and is built again as after a crash."""
+
+
 class HostHandle(Protocol):
     """Asynchronous interface to a `Host` that runs in another thread or process."""
 
@@ -494,9 +542,9 @@ class ThreadHost:
         self._host = Host(self._host.name)
 
 
-def raise_if_error(result: T | P2pftlError) -> T:
+def raise_if_error(result: T | P2pftlError | DataWithdrawn) -> T:
     """Return the result of `Host.call`, or raise it if it is an error."""
-    if isinstance(result, P2pftlError):
+    if isinstance(result, P2pftlError | DataWithdrawn):
         raise result
     return result
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 import hmac
 import json
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
@@ -38,6 +38,10 @@ from p2pftl.twin.quarantine import ScannerStatus
 
 PACS_FOLDER = "pacs"
 LOCK_TIMEOUT_S = 60.0
+
+Blocklist = Literal["withdrawn", "erased", "rejected"]
+"""The tables of pseudonyms that are refused for good. They mirror the site's privacy ledger."""
+BLOCKLISTS: tuple[Blocklist, ...] = ("withdrawn", "erased", "rejected")
 
 Tone = Literal["good", "info", "warn", "bad"]
 NoticeCallback = Callable[[str, Tone], None]
@@ -252,12 +256,20 @@ class StudyStore:
         secret: the site's key, from which the pseudonyms are derived
         experiment: key of the experiment whose cohort and models are used, or "" at a site that has
             joined none
+        write_ledger: records blocked pseudonyms in the privacy ledger, if the site has one
 
     Raises:
         CheckpointError: E509 if the store cannot be written, E502 if it is damaged
     """
 
-    def __init__(self, site: Path, secret: bytes, experiment: str = "") -> None:
+    def __init__(
+        self,
+        site: Path,
+        secret: bytes,
+        experiment: str = "",
+        write_ledger: Callable[[Blocklist, Collection[str]], None] | None = None,
+    ) -> None:
+        self._write_ledger = write_ledger
         self.experiment = experiment
         self.site = site
         self.folder = site / PACS_FOLDER
@@ -333,6 +345,18 @@ class StudyStore:
             outcome,
             objects,
         )
+
+    def block(self, blocklist: Blocklist, keys: Collection[str]) -> None:
+        """Refuse pseudonyms from now on. The ledger is written first, because it decides."""
+        if self._write_ledger:
+            self._write_ledger(blocklist, keys)
+        for key in keys:
+            self.query(f"INSERT OR IGNORE INTO {blocklist} VALUES (?)", key)
+
+    def serialize(self) -> bytes:
+        """Return the content of a file that holds the index."""
+        with self._translate_errors():
+            return self._db.serialize()
 
     def is_withdrawn(self, patient: str, series: str, study: str = "") -> bool:
         """Return whether a patient is withdrawn, or a withdrawal erased the series or study.

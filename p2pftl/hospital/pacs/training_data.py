@@ -18,7 +18,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.data.cohort import Catalogue, DataSource, SampleIdentity, Shard, SiteSource
 from p2pftl.data.manifest import NOT_IN_TABLE
-from p2pftl.data.patients import make_sample_identity
+from p2pftl.data.patients import hash_given_ids, make_sample_identity
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.volumes import Volumes
@@ -164,11 +164,17 @@ def _name_by_series(
 
     A series whose patient is corrected then keeps its split and its privacy charges.
     """
-    keys = {one.key for one in series}
+    patients = {one.key: one.patient for one in series}
     identities = []
     for sample, own in zip(catalogue.samples, catalogue.identities, strict=True):
-        names = make_sample_identity(keys.intersection(Path(sample.file).parts[-2:]), ()).patient
-        identities.append(replace(own, patient=(*own.patient, *names)))
+        file = Path(sample.file)
+        keys = patients.keys() & file.parts[-2:]
+        names = make_sample_identity(keys, ()).patient
+        # These are the pseudonyms that a withdrawal or a rejection note records.
+        ids = [*keys, *(patients[key] for key in keys)]
+        ids += [image.stem for image in (file, *sorted(file.glob("*.dcm")))]
+        given = hash_given_ids(ids)
+        identities.append(replace(own, patient=(*own.patient, *names), given_ids=given))
     return tuple(identities)
 
 

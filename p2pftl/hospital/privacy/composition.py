@@ -16,14 +16,6 @@ from p2pftl.learning.privacy.gaussian import compose_gaussian_releases
 
 ROUNDING = 1 + 1e-9  # float tolerance, so that three charges of 0.1 fit a budget of 0.3
 
-# Only `charge_privacy_budget` writes a zero-cost row "RELEASE TWIN", as it did in version 0.3.0.
-# That row therefore tells noisy batches from DP-SGD and from imported accounts.
-_COSTS = """
-SELECT name, epsilon, delta, delta > 0 AND mechanism = '' AND EXISTS (
-    SELECT 1 FROM releases AS batch
-    WHERE instr(batch.name, releases.name || ' ') = 1 AND batch.epsilon = 0 AND batch.delta = 0
-) FROM releases"""
-
 
 class ReleaseCost(NamedTuple):
     """The privacy cost (epsilon, delta) that one data release charges to each of its patients."""
@@ -39,7 +31,8 @@ def read_release_costs(ledger: Transaction) -> dict[str, ReleaseCost]:
     Returns:
         The costs by the name of the release.
     """
-    return {name: ReleaseCost(*cost) for name, *cost in ledger.query(_COSTS)}
+    rows = ledger.query("SELECT name, epsilon, delta, is_gaussian FROM releases")
+    return {name: ReleaseCost(*cost) for name, *cost in rows}
 
 
 def read_patient_costs(ledger: Transaction, *, without: str = "") -> dict[int, list[ReleaseCost]]:

@@ -1,7 +1,7 @@
 """Store the site's privacy ledger twice, so that a lost file or old backup cannot reset it.
 
     SITE/privacy/ledger.sqlite                    the ledger
-    SITE/keys/site/has-ledger                     marker that reveals a deleted ledger
+    SITE/keys/site/has-ledger                     reveals a deleted ledger, and names the copy
     $XDG_STATE_HOME/p2pftl/KEY/ledger.sqlite      the copy; KEY is the site's first public key
 
 Every transaction is committed to the ledger and then to the copy, with a serial number and a random
@@ -11,24 +11,35 @@ after a restore, and the copy after a crash or on a new machine.
 For example, a site is restored from a backup taken at transaction 5, while the copy is at
 transaction 8. If both files have the same token for transaction 5, the copy replaces the ledger.
 Otherwise their histories have diverged, and E511 is raised.
+
+Beside the charges, the ledger holds every decision that a restore must not undo (`DecisionKind`).
 """
 
 from __future__ import annotations
 
 import fcntl
 import hmac
+import json
 import logging
 import os
 import sqlite3
-from collections.abc import Iterable, Iterator, Sequence
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.hospital.membership.site_files import SiteFiles
+from p2pftl.hospital.membership.site_files import CONSENTS_FOLDER, SiteFiles
+from p2pftl.hospital.privacy.restore_hold import (
+    COPIED,
+    add_missing_stamp,
+    hold_releases,
+    make_hold_error,
+    read_hold_reason,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -59,6 +70,35 @@ CREATE TABLE members (               -- of the groups in statistics without nois
 CREATE INDEX members_by_patient ON members (patient);
 CREATE TABLE states (twin TEXT PRIMARY KEY, state BLOB NOT NULL);  -- "FINGERPRINT TWIN"
 """
+# `_SCHEMA` is that of version 0.4.0, which marked noisy batches by a row "RELEASE TWIN" at no cost.
+_UPGRADE = """
+BEGIN;
+CREATE TABLE decisions (
+    kind TEXT NOT NULL, key TEXT NOT NULL, value TEXT NOT NULL, PRIMARY KEY (kind, key)
+) WITHOUT ROWID;
+ALTER TABLE history ADD COLUMN written REAL;  -- POSIX seconds
+ALTER TABLE states ADD COLUMN has_released INTEGER NOT NULL DEFAULT 0;
+ALTER TABLE releases ADD COLUMN is_gaussian INTEGER NOT NULL DEFAULT 0;
+UPDATE releases SET is_gaussian = delta > 0 AND mechanism = '' AND EXISTS (
+    SELECT 1 FROM releases AS batch
+    WHERE instr(batch.name, releases.name || ' ') = 1 AND batch.epsilon = 0 AND batch.delta = 0
+);
+DELETE FROM releases WHERE epsilon = 0 AND delta = 0;
+PRAGMA user_version = 1;
+COMMIT;
+"""
+
+DecisionKind = Literal[
+    "withdrawn",  # pseudonym of a patient in the study store
+    "erased",  # pseudonym of such a patient's study, series or order
+    "rejected",  # pseudonym of an object that the PACS has recalled
+    "withdrawn mark",  # keyed hash of a patient's ID or image in a folder
+    "declined",  # experiment -> `DeclinedExperiment`
+    "members",  # experiment -> its newest signed member list
+    "card",  # "EXPERIMENT CARD" -> "revoked", or "confirmed" again
+    "split",  # keyed hash of a patient or image -> train, val or test
+    "lost release",  # experiment with a release whose values were lost in a restore
+]
 
 
 class Transaction:
@@ -79,11 +119,26 @@ class Transaction:
         if self._ledger.executemany(sql, values).rowcount > 0:
             self._writes.append((sql, values))
 
+    def read_decisions(self, kind: DecisionKind) -> dict[str, str]:
+        """Return the values of all decisions of one kind, by key."""
+        return dict(self.query("SELECT key, value FROM decisions WHERE kind = ?", kind))
+
+    def write_decisions(self, kind: DecisionKind, values: Mapping[str, str]) -> None:
+        """Add or replace decisions of one kind."""
+        sql = """INSERT INTO decisions VALUES (?1, ?2, ?3)
+            ON CONFLICT DO UPDATE SET value = ?3 WHERE value != ?3"""
+        self.write(sql, [(kind, *item) for item in values.items()])
+
+    def serialize(self) -> bytes:
+        """Return the content of a file that holds the ledger."""
+        return self._ledger.serialize()
+
     def commit(self) -> None:
         """Make the changes durable, in the ledger and then in its copy."""
         if not self._writes:
             return
-        self.write("INSERT INTO history (token) VALUES (?)", [(os.urandom(16),)])
+        entry = os.urandom(16), time.time()
+        self.write("INSERT INTO history (token, written) VALUES (?, ?)", [entry])
         for sql, values in self._writes:
             self._copy.executemany(sql, values)
         self._ledger.commit()
@@ -148,7 +203,94 @@ def open_transaction(site: SiteFiles, *, verify: bool = False) -> Iterator[Trans
         databases = [stack.enter_context(_connect(file)) for file in (ledger, copy)]
         for database in databases:  # a commit must survive a power failure that follows at once
             database.execute("PRAGMA synchronous = EXTRA")
-        yield Transaction(*databases)
+            if database.execute("PRAGMA user_version").fetchone() == (0,):
+                database.executescript(_UPGRADE)
+        transaction = Transaction(*databases)
+        _import_old_files(site, transaction)
+        yield transaction
+
+
+def read_decisions(site: SiteFiles, kind: DecisionKind) -> dict[str, str]:
+    """Return a site's decisions of one kind by key. Errors are those of `open_transaction`."""
+    if not (has_ledger(site) or _list_old_files(site)):
+        return {}
+    with open_transaction(site) as ledger:
+        return ledger.read_decisions(kind)
+
+
+def record_decisions(site: SiteFiles, kind: DecisionKind, values: Mapping[str, str]) -> None:
+    """Store decisions durably. Errors are those of `open_decisions`."""
+    if values:
+        with open_decisions(site) as ledger:
+            ledger.write_decisions(kind, values)
+            ledger.commit()
+
+
+@contextmanager
+def open_decisions(site: SiteFiles) -> Iterator[Transaction]:
+    """Open a transaction that the caller can repeat once the disk has room.
+
+    Raises:
+        P2pftlError: as `open_transaction`, but E509 in place of E510
+    """
+    try:
+        with open_transaction(site) as ledger:
+            yield ledger
+    except CheckpointError as error:
+        if error.code != codes.OUTPUT_NOT_WRITABLE:
+            raise
+        raise CheckpointError(
+            codes.DISK_FULL, error.problem, where=error.where, fix=error.fix
+        ) from None
+
+
+def detect_restore(site: SiteFiles) -> str:
+    """Compare the ledger with its copy, and return why releases are held, or "" if they are not."""
+    if not has_ledger(site):
+        return read_hold_reason(site)
+    with open_transaction(site):
+        return read_hold_reason(site)
+
+
+def is_unused_copy(site: SiteFiles) -> bool:
+    """Return whether a held site is a plain copy that has sealed and released nothing.
+
+    Sites are often prepared in one place and run in another. The first seal confirms such a copy.
+    """
+    if detect_restore(site) != COPIED or any(site.folder.glob(f"{CONSENTS_FOLDER}/*.seal")):
+        return False
+    with open_transaction(site) as ledger:
+        return not ledger.query("SELECT 1 FROM releases")
+
+
+def check_not_restored(site: SiteFiles) -> None:
+    """Raise E655 if the site was restored, and its operator has yet to confirm that."""
+    if reason := detect_restore(site):
+        raise make_hold_error(site, reason)
+
+
+def _list_old_files(site: SiteFiles) -> list[tuple[DecisionKind, Path]]:
+    """List the files in which version 0.4.0 kept decisions."""
+    patterns: dict[DecisionKind, str] = {
+        "declined": f"{CONSENTS_FOLDER}/*.declined",
+        "members": f"{CONSENTS_FOLDER}/*.members",
+        "split": "split.json",
+    }
+    return [(kind, file) for kind in patterns for file in site.folder.glob(patterns[kind])]
+
+
+def _import_old_files(site: SiteFiles, ledger: Transaction) -> None:
+    """Move the decisions of version 0.4.0 into the ledger, whose own entries take precedence."""
+    for kind, file in _list_old_files(site):
+        try:
+            text = file.read_text(encoding="utf-8")
+            content = dict(json.loads(text))
+        except (ValueError, TypeError):
+            raise _refuse(file, "the record is damaged", "restore it from a backup") from None
+        values = content if kind == "split" else {file.stem: text}
+        ledger.write_decisions(kind, values | ledger.read_decisions(kind))
+        ledger.commit()
+        file.unlink()
 
 
 def _find_ledger(site: SiteFiles) -> Path:
@@ -185,13 +327,35 @@ def _synchronise(site: SiteFiles, ledger: Path, copy: Path, verify: bool) -> Non
         raise _refuse(
             copy, problem, "remove the copy, unless the site was just restored from a backup"
         )
+    # A hold starts before the files are made equal, which removes the evidence.
+    is_copy_lost = other is None and _is_first_copy_lost(site)
+    if is_copy_lost:
+        hold_releases(site, read_hold_reason(site) or COPIED)
     if own != other:
         if (own or ()) > (other or ()):
             _update_older(newer=ledger, older=copy, last_write=other or ())
         else:
+            hold_releases(site, "the site was restored, and its ledger was updated from the copy")
             _update_older(newer=copy, older=ledger, last_write=own or ())
-    if not _find_marker(site).exists():
-        write_atomically(_find_marker(site), b"", durable=True)
+    marker = _find_marker(site)
+    if is_copy_lost or not (marker.exists() and marker.stat().st_size):
+        add_missing_stamp(site)
+        write_atomically(marker, os.fsencode(copy), durable=True)
+
+
+def _is_first_copy_lost(site: SiteFiles) -> bool:
+    """Return whether the copy that the marker names is gone.
+
+    A command of another user finds no copy either, but must not stop the node.
+    """
+    marker = _find_marker(site)
+    if not marker.exists():
+        return False
+    try:
+        os.stat(marker.read_bytes())
+    except OSError as error:
+        return not isinstance(error, PermissionError)
+    return False
 
 
 def _read_last_write(file: Path, owner: bytes, verify: bool) -> tuple[int, bytes] | None:

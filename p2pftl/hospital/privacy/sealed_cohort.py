@@ -35,6 +35,7 @@ class CohortSealTracker:
             which reads them again between rounds.
         latest: the seal at the last call of `refresh`
         in_use: the seal that covers the data of the current round, or None
+        withdrawn: those of `loaded` that have been withdrawn since
     """
 
     decisions: DecisionStore
@@ -43,14 +44,16 @@ class CohortSealTracker:
     loaded: frozenset[bytes] | None = None
     latest: Seal | None = None
     in_use: Seal | None = None
+    withdrawn: frozenset[bytes] = frozenset()
 
     @property
     def state(self) -> SealState:
         if self.latest is None or self.twin not in self.latest.digests:
             return "unsealed"
-        if self.latest == self.at_start or self.loaded in (None, self.latest.digests[self.twin]):
+        if self.latest == self.at_start or self.loaded is None:
             return "ready"
-        return "outdated"
+        differing = self.loaded ^ self.latest.digests[self.twin]
+        return "ready" if differing <= self.withdrawn else "outdated"
 
     @property
     def has_changed(self) -> bool:
@@ -70,10 +73,6 @@ class CohortSealTracker:
         This takes effect only once the twin has loaded that cohort's data.
         """
         self.in_use = self.latest if self.state == "ready" else None
-
-    def allows_release(self) -> bool:
-        """Return whether the operator permits sharing statistics of the current round's data."""
-        return self.in_use is not None and not self.decisions.is_declined
 
     def is_current(self) -> bool:
         """Return whether the current round uses the most recently approved patient cohort."""

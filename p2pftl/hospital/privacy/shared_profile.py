@@ -23,7 +23,7 @@ from p2pftl.data.sources.profiles import (
     measure_histograms,
 )
 from p2pftl.hospital.membership.site import Site
-from p2pftl.hospital.privacy.ledger_file import open_transaction
+from p2pftl.hospital.privacy.ledger_file import detect_restore, open_transaction, read_decisions
 from p2pftl.hospital.privacy.patients import assign_patient_numbers
 from p2pftl.scenario.federation import Federation
 
@@ -39,6 +39,8 @@ def share_profile(site: Site, twin: str, federation: Federation) -> DataProfile 
     """
     scenario = federation.scenario
     if not site.config.limits.shares_profile(has_privacy=scenario.privacy is not None):
+        return None
+    if detect_restore(site) or site.experiment in read_decisions(site, "declined"):
         return None
     return get_or_renew_noisy_profile(site, twin, scenario.data.source, federation.catalogue)
 
@@ -72,9 +74,8 @@ def get_or_renew_noisy_profile(
                 asdict(add_noise_to_profile(exact, shares, least)),
                 sorted(catalogue.classes),
             )
-            ledger.write(
-                "REPLACE INTO states VALUES (?, ?)", [(_STATE, json.dumps(state).encode())]
-            )
+            sql = "REPLACE INTO states (twin, state) VALUES (?, ?)"
+            ledger.write(sql, [(_STATE, json.dumps(state).encode())])
             ledger.commit()
     if twin not in state["twins"]:
         return None

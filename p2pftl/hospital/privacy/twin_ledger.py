@@ -46,6 +46,7 @@ Invariants:
   spending.
 - The budget check and the charge are one locked transaction, so two twins cannot both spend the
   same remaining budget.
+- That transaction also checks for withdrawals, a decline and an unconfirmed restore.
 - A patient who is removed from the data stays charged. Only `refund_unspent_epsilon` lowers a cost.
 - The stored number of DP-SGD steps never decreases, and all steps of a release have the same
   sampling rate and noise.
@@ -65,6 +66,7 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import compress
 
 import numpy as np
 
@@ -80,12 +82,14 @@ from p2pftl.hospital.privacy.composition import (
     read_patient_costs,
     read_release_costs,
 )
-from p2pftl.hospital.privacy.ledger_file import Transaction, open_transaction
+from p2pftl.hospital.privacy.exclusions import count_exclusions, mask_excluded_samples
+from p2pftl.hospital.privacy.ledger_file import Transaction, open_transaction, read_decisions
 from p2pftl.hospital.privacy.patients import (
     assign_patient_numbers,
     compute_keyed_hash,
     find_privacy_charges,
 )
+from p2pftl.hospital.privacy.restore_hold import hold_releases, make_hold_error, read_hold_reason
 from p2pftl.hospital.privacy.sealed_cohort import CohortSealTracker
 from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, make_candidate_image
 from p2pftl.learning.privacy.patient_groups import (
@@ -119,6 +123,11 @@ class PrivacyCharge:
     is_batched: bool = False
     mechanism: str = ""
     batch_epsilon: float | None = None
+
+    @property
+    def cost(self) -> ReleaseCost:
+        """The cost for each patient. Only noisy batches compose as Gaussian releases."""
+        return ReleaseCost(self.epsilon, self.delta, self.is_batched and self.delta > 0)
 
 
 @dataclass(frozen=True)
@@ -154,6 +163,7 @@ class TwinLedger(ReleaseLedger):
             are already charged
         notes: lines for the operator that have not been shown yet
         seal: the operator's seal, without which no batch is released. None if none is needed.
+        samples: the data that the twin has loaded, see `track_samples`
     """
 
     def __init__(
@@ -165,6 +175,8 @@ class TwinLedger(ReleaseLedger):
         seal: CohortSealTracker | None = None,
     ) -> None:
         self.seal = seal
+        self.samples: tuple[Catalogue, Shard] | None = None
+        self._checked_exclusions = 0  # so many are known not to concern `samples`
         self._site = site
         self._release = release
         self._twin = twin
@@ -177,10 +189,86 @@ class TwinLedger(ReleaseLedger):
         # batches are charged per federation, and training per twin.
         self._name = release.federation if release.is_batched else self._own_name
 
-    # ------------------------------------------------------------------ private batches
+    # ------------------------------------------------------------------ the operator's decisions
+
+    @property
+    def is_batched(self) -> bool:
+        """Whether every release passes `charge_privacy_budget`."""
+        return self._release.is_batched
+
+    def track_samples(self, catalogue: Catalogue, shard: Shard) -> None:
+        """Note the data that the twin has loaded, to charge them and to notice withdrawals."""
+        self.samples = catalogue, shard
+        self.unbooked = TrainingPatients.from_shard(catalogue, shard)
+        self._checked_exclusions = 0
+
+    def has_excluded_samples(self) -> bool:
+        """Return whether any of the loaded samples has been withdrawn or recalled since.
+
+        Raises:
+            UsageError: E655 if the site was restored
+        """
+        with open_transaction(self._site) as ledger:
+            if reason := read_hold_reason(self._site):
+                raise make_hold_error(self._site, reason)
+            count = count_exclusions(ledger)
+            if self.samples is None or count == self._checked_exclusions:
+                return False
+            catalogue, _ = self.samples
+            patients = [sample.patient for sample in catalogue.samples]
+            if any(mask_excluded_samples(self._site, ledger, patients, catalogue.identities)):
+                return True
+        self._checked_exclusions = count
+        return False
 
     def allows_release(self) -> bool:
-        return self.seal is None or self.seal.allows_release()
+        with open_transaction(self._site) as ledger:
+            return self._is_permitted(ledger) and not self._may_have_forgotten(ledger)
+
+    def has_lost_release(self) -> bool:
+        return self._release.federation in read_decisions(self._site, "lost release")
+
+    def record_lost_release(self) -> int:
+        """Charge the unbooked patients for a release that a restore has lost, and count them.
+
+        The budget is not checked, because the release has happened. A patient who has already paid
+        for this federation pays nothing.
+        """
+        assert self.unbooked is not None
+        with open_transaction(self._site) as ledger:
+            patients = {*self._recognise(ledger, self.unbooked)}
+            mechanism, _ = self._read_progress(ledger)
+            self._charge(ledger, patients, mechanism)
+            if self.is_batched:
+                self._mark_as_released(ledger)
+                ledger.write_decisions("lost release", {self._release.federation: ""})
+            ledger.commit()
+        return len(patients)
+
+    def hold_for_unknown_release(self) -> UsageError:
+        """Hold all releases because the members know of a lost one, and return the E655 error."""
+        reason = (
+            f"the members know of a release by {self._twin} that the restored ledger lacks, and"
+            " that must be entered with --released EXPERIMENT"
+        )
+        with open_transaction(self._site):
+            hold_releases(self._site, reason)
+        return make_hold_error(self._site, reason)
+
+    def _is_permitted(self, ledger: Transaction) -> bool:
+        is_sealed = self.seal is None or self.seal.in_use is not None
+        return is_sealed and self._release.federation not in ledger.read_decisions("declined")
+
+    def _may_have_forgotten(self, ledger: Transaction) -> bool:
+        """Return whether the twin may have sent noise or masks that it no longer knows of."""
+        is_lost = self._release.federation in ledger.read_decisions("lost release")
+        return is_lost or bool(read_hold_reason(self._site))
+
+    def _mask_excluded(self, ledger: Transaction, training: TrainingPatients) -> RowMask:
+        flags = mask_excluded_samples(self._site, ledger, training.keys, training.identities)
+        return np.array(flags, np.bool_)
+
+    # ------------------------------------------------------------------ private batches
 
     def is_cohort_current(self) -> bool:
         return self.seal is None or self.seal.is_current()
@@ -192,8 +280,9 @@ class TwinLedger(ReleaseLedger):
         training = TrainingPatients.from_cohort(cohort)
         with open_transaction(self._site) as ledger:
             released, exhausted = self._find_ineligible(ledger, training)
+            withdrawn = set(compress(training.keys, self._mask_excluded(ledger, training)))
         self._note_held_back({"without enough privacy budget left": len(exhausted)})
-        eligible = set(training.keys) - released - exhausted
+        eligible = set(training.keys) - released - exhausted - withdrawn
         self._waiting = len(eligible)
         return np.array([patient in eligible for patient in training.keys], np.bool_)
 
@@ -206,9 +295,11 @@ class TwinLedger(ReleaseLedger):
     def charge_privacy_budget(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
         training = TrainingPatients.from_cohort(cohort)
         chosen = {training.keys[int(row)] for row in np.flatnonzero(rows)}
-        if chosen and not self.allows_release():
-            return False
         with open_transaction(self._site) as ledger:
+            if self._may_have_forgotten(ledger) or (chosen and not self._is_permitted(ledger)):
+                return False
+            if self._mask_excluded(ledger, training)[rows].any():
+                return False
             # Check again under the lock: another twin may have charged these patients meanwhile.
             released, exhausted = self._find_ineligible(ledger, training)
             if chosen & (released | exhausted):
@@ -218,9 +309,7 @@ class TwinLedger(ReleaseLedger):
             numbers = self._recognise(ledger, training)
             self._charge(ledger, {numbers[row] for row in np.flatnonzero(rows)})
             self._store_state(ledger, state)
-            # This zero-cost row records that this twin has released a batch, see `composition.py`.
-            sql = "INSERT OR IGNORE INTO releases (name, epsilon, delta) VALUES (?, 0, 0)"
-            ledger.write(sql, [(self._own_name,)])
+            self._mark_as_released(ledger)
             ledger.commit()
         self._waiting -= len(chosen)
         return True
@@ -234,7 +323,8 @@ class TwinLedger(ReleaseLedger):
         if self._release.batch_epsilon is None:
             return None
         with open_transaction(self._site) as ledger:
-            has_booked = ledger.query("SELECT 1 FROM releases WHERE name = ?", self._own_name)
+            sql = "SELECT 1 FROM states WHERE twin = ? AND has_released"
+            has_booked = ledger.query(sql, self._own_name)
         return self._release.batch_epsilon if has_booked else None
 
     def write_state(self, state: bytes) -> None:
@@ -315,7 +405,7 @@ class TwinLedger(ReleaseLedger):
         # charging again can raise its settled epsilon.
         if exhausted := self._find_exhausted(ledger, patients | self._list_charged(ledger)):
             raise self.make_budget_error(len(exhausted))
-        self._charge(ledger, patients)
+        self._charge(ledger, patients, self._release.mechanism)
 
     def count_patients_by_budget(
         self, ledger: Transaction, training: TrainingPatients
@@ -393,21 +483,19 @@ class TwinLedger(ReleaseLedger):
     def _exceeds_budget(self, spent: Sequence[ReleaseCost]) -> bool:
         """Return whether this release would exceed the budget of a patient with these charges."""
         limits = self._site.config.limits
-        release = self._release
-        is_gaussian = release.is_batched and release.delta > 0
-        cost = ReleaseCost(release.epsilon, release.delta, is_gaussian)
+        cost = self._release.cost
         return not fits_budget([*spent, cost], limits.epsilon_budget, limits.max_delta)
 
     def _list_charged(self, ledger: Transaction) -> set[int]:
         rows = ledger.query("SELECT patient FROM charges WHERE release = ?", self._name)
         return {patient for (patient,) in rows}
 
-    def _charge(self, ledger: Transaction, patients: Iterable[int]) -> None:
+    def _charge(self, ledger: Transaction, patients: Iterable[int], mechanism: str = "") -> None:
         release = self._release
-        sql = """INSERT INTO releases (name, epsilon, delta, mechanism) VALUES (?1, ?2, ?3, ?4)
-            ON CONFLICT DO UPDATE
-            SET epsilon = max(epsilon, ?2), delta = max(delta, ?3), mechanism = ?4"""
-        ledger.write(sql, [(self._name, release.epsilon, release.delta, release.mechanism)])
+        sql = """INSERT INTO releases (name, epsilon, delta, is_gaussian, mechanism)
+            VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT DO UPDATE
+            SET epsilon = max(epsilon, ?2), delta = max(delta, ?3), mechanism = ?5"""
+        ledger.write(sql, [(self._name, *release.cost, mechanism)])
         _add_charges(ledger, self._name, patients)
 
     def _read_progress(self, ledger: Transaction) -> tuple[str, int]:
@@ -415,7 +503,12 @@ class TwinLedger(ReleaseLedger):
         return rows[0] if rows else ("", 0)
 
     def _store_state(self, ledger: Transaction, state: bytes) -> None:
-        ledger.write("REPLACE INTO states VALUES (?, ?)", [(self._own_name, state)])
+        sql = "INSERT INTO states VALUES (?1, ?2, 0) ON CONFLICT DO UPDATE SET state = ?2"
+        ledger.write(sql, [(self._own_name, state)])
+
+    def _mark_as_released(self, ledger: Transaction) -> None:
+        sql = "INSERT INTO states VALUES (?, x'', 1) ON CONFLICT DO UPDATE SET has_released = 1"
+        ledger.write(sql, [(self._own_name,)])
 
     def _note_selection(self, selection: ReleaseSelection, least: int) -> None:
         self._note_held_back(

@@ -48,6 +48,13 @@ class ReleaseLedger(ABC):
         """Return whether the site's operator now lets the twin share any patient's statistics."""
         return True
 
+    def has_lost_release(self) -> bool:
+        """Return whether a restore has lost a batch that was sent, so that no other may follow.
+
+        The twin no longer knows its patients, its noise or the masks that it has used.
+        """
+        return False
+
     def is_cohort_current(self) -> bool:
         """Return whether the twin has loaded the cohort that its operator wants to release."""
         return True

@@ -144,8 +144,12 @@ class Contributor:
 
     def restore(self) -> None:
         """Restore the contributor's state from the twin's ledger."""
-        if saved := self.twin.ledger.read_state():
-            self.state = unpack_state(saved, CONTRIBUTOR_TYPES)
+        self.state = self.read_saved_state()
+
+    def read_saved_state(self) -> ContributorState:
+        """Return the state in the twin's ledger, or the current one if none was saved."""
+        saved = self.twin.ledger.read_state()
+        return unpack_state(saved, CONTRIBUTOR_TYPES) if saved else self.state
 
     def volunteer_for_round(self) -> bool:
         """Volunteer this twin for the round's secure sum; return False if it cannot take part."""
@@ -262,6 +266,8 @@ class Contributor:
             self._replace(replace(self.state, open=None))
 
     def _is_free(self) -> bool:
+        if self.twin.ledger.has_lost_release():
+            return False
         return self.state.open is None and self.twin.get_round().number > self.state.answered
 
     def _list_siblings(self, roster: Roster) -> list[str]:

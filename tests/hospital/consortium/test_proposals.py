@@ -24,6 +24,7 @@ from p2pftl.hospital.network.proposal_exchange import exchange_proposal
 from p2pftl.hospital.network.remote import RequestFailed, SiteHttpClient
 from p2pftl.hospital.organiser import load_scenario_without_data, propose_experiment
 from tests.support.hospital.consent_steps import agree
+from tests.support.hospital.copies import copy_sites
 from tests.support.hospital.members import add_site, list_members, update
 from tests.support.hospital.nodes import Sites, approve, p2pftl, read_error
 from tests.support.hospital.proposals import CODE, answer, get_present, get_site, get_store, propose
@@ -196,14 +197,18 @@ def test_forged_altered_or_replayed_experiment_proposal_is_rejected(joined: Path
 
 
 def test_experiment_proposal_signed_with_retired_organiser_key_is_rejected(joined: Path) -> None:
-    thief = open_site(shutil.copytree(joined / "north/site", joined / "thief"))
+    thief = open_site(copy_sites(joined / "north/site", joined / "thief"))
     stolen = read_federation(joined / "lung.federation")
     card = renew(joined, "north")
     replace_card(joined, "north")
     confirm = "site", "confirm", "north", "--site=south/site", "--federation=lung.federation"
     assert p2pftl(joined, *confirm, "--accept", card).exit_code == 0
     path, out = joined / "lung.yaml", joined / "false.federation"
-    file, _ = propose_experiment(load_scenario_without_data(path, ()), path, stolen, thief, out, 1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(joined / "machine of the thief"))
+        file, _ = propose_experiment(
+            load_scenario_without_data(path, ()), path, stolen, thief, out, 1
+        )
     shutil.copytree(thief.folder / "proposals", joined / "south/site/proposals")
     error = read_error(answer(joined, "--accept", format_fingerprint(file.terms.fingerprint)))
     assert error.startswith(codes.INVALID_FEDERATION)

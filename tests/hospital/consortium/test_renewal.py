@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -15,6 +14,7 @@ from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.privacy.budget import describe_budget
 from tests.support.hospital.consent_steps import agree, make
+from tests.support.hospital.copies import read_split
 from tests.support.hospital.nodes import p2pftl, read_error, read_fingerprint
 from tests.support.hospital.renewal import renew, replace_card
 from tests.support.hospital.single_site import PRIVATE, edit, init, join, run
@@ -28,17 +28,18 @@ def test_key_renewal_and_migration_preserve_spent_privacy_budget_and_data_split(
     folder = tmp_path / "north/site"
     unspent = shutil.copytree(folder, tmp_path / "backup")
     run(tmp_path, **PRIVATE)
-    split, spent = (folder / "split.json").read_text(), describe_budget(open_site(folder))
+    split, spent = read_split(folder), describe_budget(open_site(folder))
 
     def check_that_nothing_is_forgotten() -> None:
         assert read_error(join(tmp_path, **PRIVATE)).startswith(codes.SITE_LIMIT)  # 6 + 6 > 8
-        assert json.loads((folder / "split.json").read_text()) == json.loads(split)
+        assert read_split(folder) == split
         assert describe_budget(open_site(folder)) == spent
 
     renew(tmp_path, "north")
     check_that_nothing_is_forgotten()
     shutil.rmtree(folder)  # a backup without split and ledger, under keys that nobody has seen
     shutil.copytree(unspent, folder)
+    assert p2pftl(folder.parent, "site", "confirm-restore", "--yes").exit_code == 0
     renew(tmp_path, "north")
     check_that_nothing_is_forgotten()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "new-machine"))

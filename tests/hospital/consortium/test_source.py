@@ -28,6 +28,7 @@ from p2pftl.learning.networks.model_file import encode_card, read_model_file
 from p2pftl.scenario.plan import build_plan_from_federation
 from tests.support import hub
 from tests.support.hospital.consent_steps import agree, forge, make, read_consent
+from tests.support.hospital.copies import copy_sites
 from tests.support.hospital.nodes import (
     SCENARIO,
     approve,
@@ -81,7 +82,7 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def finished_sites(finished: Path, tmp_path: Path) -> Path:
     """The sites after lung; lung.federation now starts from it, and nobody has agreed."""
     later = shutil.ignore_patterns("next*", "*.next", "sources", "*.source")
-    finished_sites = shutil.copytree(finished, tmp_path / "finished_sites", ignore=later)
+    finished_sites = copy_sites(finished, tmp_path / "finished_sites", ignore=later)
     make(finished_sites, **SECOND)
     return finished_sites
 

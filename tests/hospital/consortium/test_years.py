@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pftl.core import codes
+from tests.support.hospital.copies import read_split
 from tests.support.hospital.nodes import (
     SCENARIO,
     federate,
@@ -33,7 +34,7 @@ def test_three_sites_run_consecutive_experiments_with_key_renewal_between(tmp_pa
         nodes = {site: stack.enter_context(stay(sites_folder, site, first)) for site in SITES}
         for site in SITES:
             wait_for_status(sites_folder, site, "standing by")
-        split = (sites_folder / "south/site/split.json").read_text()
+        split = read_split(sites_folder / "south/site")
 
         assert read_error(p2pftl(sites_folder / "south", "site", "renew")).startswith(
             codes.FOLDER_LOCKED
@@ -71,7 +72,7 @@ def test_three_sites_run_consecutive_experiments_with_key_renewal_between(tmp_pa
             wait_for_status(sites_folder, site, second, "standing by")
         assert [node.poll() for node in nodes.values()] == [None] * 3
     assert not mark.exists()
-    assert (sites_folder / "south/site/split.json").read_text() == split
+    assert read_split(sites_folder / "south/site") == split
     for name, rounds in (("lung", 2), ("next", 3)):
         summaries = [
             json.loads(f.read_text()) for f in sites_folder.glob(f"*/site/{name}-*/summary.json")

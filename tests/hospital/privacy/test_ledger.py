@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Iterable
+import sqlite3
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,48 +19,25 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.data.bags import Bags, Pooling
 from p2pftl.data.cohort import Cohort
 from p2pftl.data.patients import make_sample_identity
-from p2pftl.hospital.membership.site import Site, SiteLimits, create_site, open_site
+from p2pftl.hospital.consortium.restore import end_hold
+from p2pftl.hospital.membership.site import Site, SiteLimits, open_site
 from p2pftl.hospital.privacy.budget import describe_budget
-from p2pftl.hospital.privacy.ledger_file import make_ledger_backup_folder, open_transaction
-from p2pftl.hospital.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
+from p2pftl.hospital.privacy.ledger_file import make_ledger_backup_folder
+from p2pftl.hospital.privacy.twin_ledger import TrainingPatients, TwinLedger
+from tests.support.hospital.ledgers import make_cohort, make_site, open_ledger, release
 
 LEDGER = "privacy/ledger.sqlite"
-
-
-def make_site(folder: Path) -> Site:
-    twins = {name: {"path": str(folder.parent / name)} for name in "ab"}
-    return create_site(folder, {"name": "north", "via": ["south"], "twins": twins})
+EMPTY_AS_IN_0_4_0 = """
+DELETE FROM charges; DROP TABLE decisions; PRAGMA user_version = 0;
+ALTER TABLE history DROP written; ALTER TABLE states DROP has_released; DROP TABLE releases;
+CREATE TABLE releases (name TEXT PRIMARY KEY, epsilon, delta, mechanism, steps DEFAULT 0);
+"""
 
 
 @pytest.fixture
 def site(tmp_path: Path) -> Site:
     """A new site; its budget is 8."""
     return make_site(tmp_path / "site")
-
-
-def make_cohort(patients: Iterable[int], name: str = "patient", scan: str = "scan") -> Cohort:
-    numbers = np.array([*patients])
-    identities = tuple(
-        make_sample_identity([f"{name} {k}"], [f"{scan} {k}".encode()]) for k in numbers
-    )
-    return Cohort(
-        np.zeros((len(numbers), 1, 1), np.uint8), numbers % 2, "grey", identities=identities
-    )
-
-
-def open_ledger(site: Site, federation: str, twin: str = "a", **release: Any) -> TwinLedger:
-    release = {"epsilon": 7, "delta": 1e-5, "is_batched": True} | release
-    return TwinLedger(
-        site, PrivacyCharge(federation, ("x", "y"), **release), TrainingPatients(), twin
-    )
-
-
-def release(site: Site, federation: str, cohort: Cohort, **options: Any) -> int:
-    """Book all patients who can be, and return their number."""
-    ledger = open_ledger(site, federation, **options)
-    rows = ledger.mask_unreleased_images(cohort)
-    assert ledger.charge_privacy_budget(cohort, rows, federation.encode())
-    return int(rows.sum())
 
 
 def train(site: Site, federation: str, cohort: Cohort, **options: Any) -> TwinLedger:
@@ -110,11 +89,13 @@ def test_gaussian_releases_compose_exactly(site: Site) -> None:
 def test_old_ledger_entries_compose_exactly_only_if_known_to_be_gaussian(
     site: Site, rows: list[tuple[Any, ...]], total: str
 ) -> None:
+    release(site, "forgotten", make_cohort([0]))
+    for file in (site.folder / LEDGER, make_ledger_backup_folder(site) / "ledger.sqlite"):
+        with closing(sqlite3.connect(file)) as old, old:
+            old.executescript(EMPTY_AS_IN_0_4_0)
+            old.executemany("INSERT INTO releases VALUES (?, ?, ?, ?, 0)", rows)
+            old.execute("INSERT INTO charges VALUES (1, ?)", rows[0][:1])
     release(site, "new", make_cohort([0]), epsilon=3)
-    with open_transaction(site) as ledger:
-        ledger.write("INSERT INTO releases VALUES (?, ?, ?, ?, 0)", rows)
-        ledger.write("INSERT INTO charges VALUES (1, ?)", [rows[0][:1]])
-        ledger.commit()
     assert describe_budget(site).partition("up to ")[2].split()[0] == total
 
 
@@ -205,7 +186,9 @@ def test_site_backup_or_clone_does_not_restore_spent_privacy_budget(
     backup = open_site(shutil.copytree(site.folder, site.folder.with_name("backup")))
     release(site, "one", make_cohort(range(4)))
     assert open_ledger(backup, "one").read_state() == b"one"
+    end_hold(backup)
     assert release(backup, "two", make_cohort(range(6))) == 2
+    end_hold(site)
     assert release(site, "three", make_cohort(range(6))) == 0
 
 
@@ -216,6 +199,7 @@ def test_privacy_ledger_survives_migration_but_detects_diverged_copies(
     moved = open_site(shutil.copytree(site.folder, tmp_path / "moved"))
     with monkeypatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", str(tmp_path / "machine"))
+        end_hold(moved)
         assert release(moved, "two", make_cohort(range(6))) == 2
     release(site, "three", make_cohort([7]))
     assert read_error(lambda: describe_budget(moved)).code == codes.DAMAGED_PRIVACY_BUDGET

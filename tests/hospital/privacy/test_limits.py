@@ -148,7 +148,6 @@ def test_deleting_run_or_moving_data_does_not_restore_privacy_budget(tmp_path: P
     moved = (tmp_path / "north/ct").rename(tmp_path / "elsewhere")
     for file in [*moved.rglob("*.png")]:
         file.rename(file.with_stem(f"scan-{9 - int(file.stem)}"))
-    (tmp_path / "north/site/split.json").unlink()
     edit(tmp_path, twins={"ct-01": {"path": str(moved), "files_per_patient": 1}})
     assert read_error(join(tmp_path, **PRIVATE)).startswith(codes.SITE_LIMIT)
     assert join(tmp_path, privacy={"epsilon": 1.9}, transfer="head").exit_code == 0

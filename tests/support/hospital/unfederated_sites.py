@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
 
+from tests.support.hospital.copies import copy_sites
 from tests.support.hospital.nodes import init_sites
 
 
@@ -20,4 +20,4 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def sites_folder(template: Path, tmp_path: Path) -> Path:
     """The sites north, south and west, without a federation; the data stay in the template."""
-    return shutil.copytree(template, tmp_path / "sites_folder")
+    return copy_sites(template, tmp_path / "sites_folder")

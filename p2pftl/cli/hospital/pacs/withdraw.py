@@ -9,16 +9,17 @@ from typing import TYPE_CHECKING, Annotated
 from p2pftl.cli.hospital.site import DEFAULT_FOLDER, SiteFolder
 from p2pftl.cli.options import argument, option
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.utils.terminal_text import format_count, print_text
 
 if TYPE_CHECKING:
+    from p2pftl.hospital.membership.site import Site
     from p2pftl.hospital.pacs.intake.withdrawal import WithdrawalCounts
     from p2pftl.hospital.pacs.store import StudyStore
 
 NOT_UNDONE = (
     "models that are trained or shared, and statistics that are sent, still contain the patient."
-    " The twin stops using the images from its next round",
+    " A running twin stops using the images before its next release",
     "gossip_lda with privacy: a patient whose statistics were released stays in the shared head,"
     " protected by the noise, and is removed from this site's local head",
     "gossip_lda with only a secure sum: a patient who was in a sum stays in it, and in all later"
@@ -29,9 +30,8 @@ NOT_UNDONE = (
     "results that were already sent to the PACS stay there",
     "the row in the hospital's table of labels stays, and is ignored",
     "the exposures stay in the scanner's log, without an identity",
-    "keyed hashes stay in split.json, in the privacy ledger, and in the index so that later objects"
-    " are refused",
-    "backups, and the folders of twins that have a path, are not touched",
+    "keyed hashes stay in the privacy ledger and the index, so that later data are refused",
+    "your own files and earlier backups are not touched; make a new one with p2pftl site backup",
 )
 
 
@@ -52,48 +52,85 @@ def withdraw(
         bool, option("--in-advance", help="Also withdraw a patient who has no study here yet.")
     ] = False,
 ) -> int:
-    """Delete a patient's received studies, and reject future ones.
+    """Keep a patient out of all later releases, and delete the node's copies of their studies.
 
-    Safe while the node is running.
+    Your own files are never deleted. Safe while the node is running.
     """
     from p2pftl.data.dicom.patient_ids import is_placeholder_id
     from p2pftl.hospital.membership.site import open_site
     from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
-    from p2pftl.hospital.pacs.store import PACS_FOLDER
+    from p2pftl.hospital.withdrawal import has_received_studies
 
     site = open_site(folder)
-    if site.config.pacs is None and not (folder / PACS_FOLDER).is_dir():
-        problem = "this site is not configured to receive studies"
-        fix = "delete the patient's files from the twins' data folders"
-        raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
     patient = (prompt_for_identifier("PatientID") if patient is None else patient).strip()
     if is_placeholder_id(patient):
         problem = "the PatientID is empty or a placeholder"
-        fix = "give it as the PACS shows it"
+        fix = "give it as the PACS or your table shows it"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
-    with closing(site.open_store()) as store:
-        _print_result(withdraw_patient(store, _find_patient(store, patient, issuer, in_advance)))
+    key = None
+    if has_received_studies(site):
+        with closing(site.open_store()) as store:
+            if key := _find_patient(store, patient, issuer):
+                _print_result(withdraw_patient(store, key))
+    _withdraw_from_folders(site, patient, issuer, must_exist=not (key or in_advance))
+    if key is None:
+        _refuse_later_studies(site, patient, issuer)
+    print_text("Data of this patient are left out from now on. The withdrawal has these limits:")
+    for line in NOT_UNDONE:
+        print_text(f"  - {line}")
     return 0
 
 
-def _find_patient(store: StudyStore, patient_id: str, issuer: str, in_advance: bool) -> str:
-    """Resolve a PatientID and issuer to one pseudonymous key, or raise `UsageError`."""
+def _find_patient(store: StudyStore, patient_id: str, issuer: str) -> str | None:
+    """Return the key of a patient in the store, if any. Raise `UsageError` if several fit."""
     from p2pftl.hospital.pacs.intake.withdrawal import find_patient_keys
     from p2pftl.hospital.pacs.patient_keys import may_be_same_patient, remove_issuer_suffix
 
     named = store.pseudonymize_patient(patient_id, issuer)
     found = {key for key in find_patient_keys(store, patient_id) if may_be_same_patient(key, named)}
+    if not found:
+        return None
     with_issuer = found - {remove_issuer_suffix(named)}
     if len(with_issuer) > 1:
         problem = f"{len(with_issuer)} patients have this PatientID, and nothing was changed"
         fix = "name the IssuerOfPatientID with --issuer, as the PACS shows it"
-    elif not (found or in_advance):
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
+    return with_issuer.pop() if with_issuer else named
+
+
+def _withdraw_from_folders(site: Site, patient_id: str, issuer: str, *, must_exist: bool) -> None:
+    from p2pftl.hospital.pacs.intake.withdrawal import clear_image_caches
+    from p2pftl.hospital.privacy.exclusions import record_withdrawn_samples
+    from p2pftl.hospital.withdrawal import find_patient_in_folders
+
+    fix = "--in-advance withdraws the ID all the same"
+    try:
+        found = find_patient_in_folders(site, patient_id)
+    except P2pftlError as error:
+        problem = f"the twins' folders cannot be searched: {error.problem}"
+        if must_exist:
+            raise UsageError(error.code, problem, where=error.where, fix=fix) from None
+        print_text(f"note {problem}")
+        found = []
+    if must_exist and not found:
         searched = "PatientID and issuer" if issuer else "PatientID"
-        problem = f"this site has no study with this {searched}, and nothing was changed"
-        fix = "check capitals and leading zeros; --in-advance refuses later studies"
-    else:
-        return with_issuer.pop() if with_issuer else named
-    raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
+        problem = f"this site uses no study with this {searched}, and nothing was changed"
+        fix = f"check capitals and leading zeros; {fix}"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
+    record_withdrawn_samples(site, patient_id, found)
+    if found:
+        clear_image_caches(site.folder)
+        print_text(
+            f"left out {format_count(len(found), 'image')} in your folders, and cleared the caches"
+        )
+
+
+def _refuse_later_studies(site: Site, patient_id: str, issuer: str) -> None:
+    """Withdraw a patient without received studies. A site may connect its PACS only later."""
+    from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
+
+    with closing(site.open_store()) as store:
+        _print_result(withdraw_patient(store, store.pseudonymize_patient(patient_id, issuer)))
 
 
 def prompt_for_identifier(name: str) -> str:
@@ -105,8 +142,7 @@ def prompt_for_identifier(name: str) -> str:
 
 def _print_result(done: WithdrawalCounts) -> None:
     if done.is_empty and not done.was_withdrawn:
-        print_text("nothing deleted: this site has no study with this PatientID.")
-        print_text("Objects of this patient are dropped from now on.")
+        print_text("nothing deleted: the node has received no study with this PatientID")
         return
     if done.was_withdrawn:
         print_text("this patient was withdrawn before")
@@ -116,6 +152,3 @@ def _print_result(done: WithdrawalCounts) -> None:
         f" {format_count(done.answers, 'unsent PACS result')}, with their originals and labels"
     )
     print_text("cleared the caches of decoded images and features")
-    print_text("Objects of this patient are dropped from now on. The withdrawal has these limits:")
-    for line in NOT_UNDONE:
-        print_text(f"  - {line}")

@@ -58,8 +58,8 @@ def delete_rejected_objects(store: StudyStore, instances: Set[str]) -> None:
     """
     affected = set()
     masks = 0
+    store.block("rejected", instances)
     for key in instances:
-        store.query("INSERT OR IGNORE INTO rejected VALUES (?)", key)
         masks += _delete_masks(store, "key GLOB ?", f"{key}-*")
         for (series,) in store.query("DELETE FROM instances WHERE key = ? RETURNING series", key):
             file = f"{series}/{key}.dcm"
@@ -69,7 +69,7 @@ def delete_rejected_objects(store: StudyStore, instances: Set[str]) -> None:
     for series in affected:
         _update_series(store, series)
     if affected or masks:
-        clear_image_caches(store)
+        clear_image_caches(store.site)
 
 
 def _update_series(store: StudyStore, series: str) -> None:

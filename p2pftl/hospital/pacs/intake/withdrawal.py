@@ -17,6 +17,8 @@ from p2pftl.hospital.pacs.intake.inbox import Inbox, ObjectPseudonyms
 from p2pftl.hospital.pacs.patient_keys import may_be_same_patient, remove_issuer_suffix
 from p2pftl.hospital.pacs.store import StudyStore
 
+_NOBODY = "nobody"  # no patient has this key
+
 
 @dataclass(frozen=True)
 class WithdrawalCounts:
@@ -68,7 +70,7 @@ def withdraw_patient(store: StudyStore, patient: str) -> WithdrawalCounts:
     """
     was_withdrawn = store.is_withdrawn(patient, "")
     # Commit the withdrawal first, so that no new object is accepted during the deletion.
-    store.query("INSERT OR IGNORE INTO withdrawn VALUES (?)", patient)
+    store.block("withdrawn", [patient])
     with store.transaction():
         queued = [
             entry
@@ -95,7 +97,7 @@ def withdraw_patient(store: StudyStore, patient: str) -> WithdrawalCounts:
     waiting = sum(not e.is_cut for e in queued)
     result = WithdrawalCounts(len(rows), images, masks, waiting, answers, was_withdrawn)
     if was_withdrawn or not result.is_empty:
-        clear_image_caches(store)
+        clear_image_caches(store.site)
     return result
 
 
@@ -113,8 +115,21 @@ def delete_study_of_withdrawn_patient(store: StudyStore, keys: ObjectPseudonyms)
     _delete_masks(store, keys.patient, series, set())
     _delete_answers(store, keys.patient, series)
     _erase_series(store, series, studies)
-    clear_image_caches(store)
+    clear_image_caches(store.site)
     return True
+
+
+def erase_again(store: StudyStore, keys: Set[str]) -> None:
+    """Delete the erased series and studies that a restore has brought back, given their keys."""
+    with store.transaction():
+        rows = store.query("SELECT key, study FROM series")
+        series = {key for key, study in rows if study in keys} | keys
+        queued = Inbox(store.incoming).list_entries()
+        delete_paths(entry.path for entry in queued if entry.keys.series in series)
+        _delete_masks(store, _NOBODY, series, set())
+        _delete_answers(store, _NOBODY, series)
+        _erase_series(store, series, keys)
+    clear_image_caches(store.site)
 
 
 def _collect_studies(store: StudyStore, images: Iterable[ObjectPseudonyms]) -> set[str]:
@@ -137,15 +152,13 @@ def _select_series(store: StudyStore, patient: str, queued: Set[str]) -> list[sq
 
 def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> None:
     """Delete the images and rows of series, and block them and their studies from returning."""
+    sql = "SELECT accession FROM accessions WHERE study = ?"
+    orders = {row[0] for study in studies for row in store.query(sql, study)}
+    store.block("erased", {*series, *studies, *orders})
     for key in series:
         delete_series(store, key)
         for table in ("answers", "answer_series"):
             store.query(f"DELETE FROM {table} WHERE series = ?", key)
-    for key in series | studies:
-        store.query("INSERT OR IGNORE INTO erased VALUES (?)", key)
-    store.query(
-        "INSERT OR IGNORE INTO erased SELECT accession FROM accessions WHERE study IN erased"
-    )
     store.query("DELETE FROM labels WHERE key IN erased")
     store.query("DELETE FROM label_details WHERE key IN erased")
     for table in (
@@ -175,9 +188,9 @@ def delete_series(store: StudyStore, key: str) -> None:
         store.query(f"DELETE FROM {table} WHERE key = ?", key)
 
 
-def clear_image_caches(store: StudyStore) -> None:
+def clear_image_caches(site: Path) -> None:
     """Delete the site's cached pixels and features, which may stem from deleted images."""
-    cache = str(store.site / SITE_CACHE)
+    cache = str(site / SITE_CACHE)
     for item in list_cache(cache):
         if item.part in ("decoded", "features"):
             delete_item(item, cache)

@@ -1,0 +1,73 @@
+"""Let the operator of a restored site enter what happened since (`site confirm-restore`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.hospital.consortium.experiments import SiteExperiment
+from p2pftl.hospital.consortium.sealing import list_cohorts
+from p2pftl.hospital.membership.consent import list_consents
+from p2pftl.hospital.membership.site import Site
+from p2pftl.hospital.node.host import OUTBOX_FOLDER
+from p2pftl.hospital.pacs.intake.withdrawal import delete_paths
+from p2pftl.hospital.privacy.budget import plan_statistics_privacy_cost
+from p2pftl.hospital.privacy.ledger_file import open_transaction
+from p2pftl.hospital.privacy.restore_hold import mark_as_original
+from p2pftl.hospital.privacy.twin_ledger import TrainingPatients, TwinLedger
+
+
+def describe_ledger(site: Site) -> Iterator[str]:
+    """Yield lines on what the ledger knows, for comparison with the hospital's own records."""
+    with open_transaction(site, verify=True) as ledger:
+        ((written,),) = ledger.query("SELECT max(written) FROM history")
+        withdrawn = format_count(len(ledger.read_decisions("withdrawn")), "withdrawal")
+        rejected = format_count(len(ledger.read_decisions("rejected")), "recalled object")
+        charges = ledger.query("SELECT release, patient FROM charges")
+    if written:
+        yield f"the ledger's last entry is of {datetime.fromtimestamp(written, UTC):%F %T} UTC"
+    yield f"the ledger knows {withdrawn} and {rejected}"
+    for consent in list_consents(site):
+        key = consent.terms.experiment_key
+        patients = {patient for release, patient in charges if release.startswith(key)}
+        facts = [f"{format_count(len(patients), 'patient')} released"]
+        if consent.decisions.is_declined:
+            facts.append("declined")
+        facts.append(f"members {', '.join(consent.load_members().cards)}")
+        yield f"{consent.terms.folder_name}: {'; '.join(facts)}"
+
+
+def enter_lost_release(experiment: SiteExperiment) -> Iterator[str]:
+    """Charge an experiment's whole cohort for a release that the ledger lacks, and describe that.
+
+    Raises:
+        P2pftlError: E643 if the experiment is only proposed, or any error of reading the data
+    """
+    site = experiment.site
+    terms = experiment.terms
+    if experiment.proposal:
+        problem = f"{terms.name} is only proposed"
+        raise UsageError(codes.NO_CONSENT, problem, fix="run p2pftl site approve first")
+    cohorts, _ = list_cohorts(experiment)
+    for name, cohort in cohorts.items():
+        charge = plan_statistics_privacy_cost(cohort, terms.fingerprint)
+        shard = cohort.shards[name]
+        if cohort.scenario.releases_test_scores and site.config.limits.share_scores:
+            shard = replace(shard, train=shard.train + shard.test)
+        patients = TrainingPatients.from_shard(cohort.catalogue, shard)
+        count = TwinLedger(site, charge, patients, name).record_lost_release()
+        yield f"{name}: {format_count(count, 'patient')} now charged once for {terms.name}"
+        if charge.is_batched:
+            yield f"{name} gets the totals from the members, and adds no batch to {terms.name}"
+
+
+def end_hold(site: Site) -> None:
+    """Let a restored site release again. Errors are those of `open_transaction`."""
+    with open_transaction(site):
+        # These messages were written before the withdrawals and declines that came since.
+        delete_paths(site.folder.glob(f"*/{OUTBOX_FOLDER}/*~*"))
+        mark_as_original(site)

@@ -1,0 +1,43 @@
+"""Find a patient in a site's folders, and delete restored copies of withdrawn patients."""
+
+from __future__ import annotations
+
+from p2pftl.data.cohort import SampleIdentity
+from p2pftl.data.patients import hash_given_ids
+from p2pftl.hospital.admission import find_run_folder
+from p2pftl.hospital.data_locations import list_data_locations
+from p2pftl.hospital.membership.consent import list_consents
+from p2pftl.hospital.membership.site import Site
+from p2pftl.hospital.pacs.intake.withdrawal import clear_image_caches
+from p2pftl.hospital.pacs.store import PACS_FOLDER
+from p2pftl.hospital.privacy.ledger_file import detect_restore
+from p2pftl.hospital.site_plan import load_twin_data, read_extracted_terms
+
+
+def has_received_studies(site: Site) -> bool:
+    """Return whether a site receives studies by DICOM, or has done so."""
+    return site.config.pacs is not None or (site.folder / PACS_FOLDER).is_dir()
+
+
+def find_patient_in_folders(site: Site, patient_id: str) -> list[SampleIdentity]:
+    """Return a patient's samples that are not withdrawn yet, as the latest experiment lists them.
+
+    Raises:
+        P2pftlError: if a twin's data cannot be listed
+    """
+    (wanted,) = hash_given_ids([patient_id])
+    found = []
+    for consent in list_consents(site)[-1:]:
+        for name in list_data_locations(site):
+            terms = read_extracted_terms(find_run_folder(site, consent.terms))
+            data = load_twin_data(*terms, site, name, keep=False, obeys_seal=False)
+            found += [own for own in data.catalogue.identities if wanted in own.given_ids]
+    return found
+
+
+def delete_restored_images(site: Site) -> None:
+    """Delete the node's copies of withdrawn and recalled images that a restore has brought back."""
+    if has_received_studies(site):
+        site.open_store().close()
+    if detect_restore(site):
+        clear_image_caches(site.folder)

@@ -1,0 +1,147 @@
+"""Withdrawals and declines are checked at the moment of release."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pftl.core import events
+from p2pftl.data.cohort import Shard
+from p2pftl.data.sources.dicom import Dicom
+from p2pftl.data.sources.labelled_volumes import LabelledVolumes
+from p2pftl.hospital.holdout import list_site_samples
+from p2pftl.hospital.membership.consent import list_consents
+from p2pftl.hospital.membership.decisions import DecisionStore, DeclinedExperiment
+from p2pftl.hospital.membership.site import open_site
+from p2pftl.hospital.node.host import Host
+from p2pftl.hospital.privacy.budget import describe_budget
+from p2pftl.hospital.privacy.exclusions import drop_excluded_samples, record_withdrawn_samples
+from tests.support.hospital.federations import (
+    LDA,
+    list_events,
+    make_private,
+)
+from tests.support.hospital.ledgers import make_cohort, make_site, open_ledger, release
+from tests.support.hospital.nodes import (
+    p2pftl,
+)
+from tests.support.hospital.pacs_studies import (
+    encode,
+    list_files,
+    make_series,
+)
+from tests.support.hospital.single_site import PRIVATE
+from tests.support.hospital.table_sites import (
+    command,
+    federate_and_seal,
+    run_nodes,
+)
+
+
+@pytest.mark.parametrize("decision", ["withdrawal", "decline"])
+def test_decision_between_computing_and_booking_stops_the_batch(
+    tmp_path: Path, decision: str
+) -> None:
+    site = make_site(tmp_path / "site")
+    ledger = open_ledger(site, "one")
+    cohort = make_cohort(range(4))
+    rows = ledger.mask_unreleased_images(cohort)
+    if decision == "withdrawal":
+        command(tmp_path, "site", "withdraw", "patient 2", "--in-advance")
+    else:
+        declined = DeclinedExperiment(fingerprint=bytes(32), cards=())
+        DecisionStore(site.folder, "one").record_decline(declined)
+    assert not ledger.charge_privacy_budget(cohort, rows, b"sent")
+    assert ledger.read_state() == b""
+    assert release(site, "one", cohort, twin="b") == {"withdrawal": 3, "decline": 0}[decision]
+
+
+def test_withdrawn_patient_stays_out_under_new_id_or_with_new_images(tmp_path: Path) -> None:
+    site = make_site(tmp_path / "site")
+    record_withdrawn_samples(site, "patient 2", make_cohort([2]).identities)
+    assert release(site, "one", make_cohort(range(4), name="renamed"), epsilon=1) == 3
+    assert release(site, "two", make_cohort(range(4), scan="later"), epsilon=1) == 3
+
+
+@pytest.mark.parametrize("method", ["gossip", "statistics", "dp-sgd", "private statistics"])
+@pytest.mark.slow
+def test_patient_who_withdraws_during_training_is_in_no_message(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    methods: dict[str, dict[str, Any]] = {
+        "gossip": {},
+        "statistics": LDA,
+        "dp-sgd": PRIVATE,
+        "private statistics": make_private(tmp_path),
+    }
+    north, south = federate_and_seal(tmp_path, 2, **methods[method])
+    files = list_files(north / "ct")
+    train = Host.train
+    sizes: list[int] = []
+
+    def train_and_withdraw(host: Any) -> None:
+        train(host)
+        if host.name == "ct-01":
+            if not sizes:
+                command(north, "site", "withdraw", "ID-ill-3")
+            sizes.append(host.peer.description["train"])
+
+    train_and_withdraw.__name__ = train.__name__
+    monkeypatch.setattr(Host, "train", train_and_withdraw)
+    run_nodes(north, south)
+    assert (sizes[0], set(sizes[1:])) == (24, {23})
+    assert list_files(north / "ct") == files
+    if method == "private statistics":
+        assert "23 patients spent" in describe_budget(open_site(north / "site"))
+    else:
+        (restart,) = list_events(tmp_path, events.Revived)
+        sent = [one for one in list_events(tmp_path, events.MessageSent) if one.twin == "ct-01"]
+        # A twin may ask for its partner's record while it trains.
+        assert all(one.bytes < 1000 for one in sent if one.t < restart.t)
+        assert any(one.bytes > 1000 for one in sent)
+    checked = p2pftl(north, "site", "check", "../lung.federation").output
+    assert "23 training" in checked
+
+
+@pytest.mark.slow
+def test_site_that_declines_during_training_sends_no_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    homes = federate_and_seal(tmp_path, 2)
+    original = Host.train
+
+    def train(host: Host) -> None:
+        original(host)
+        for home in homes:
+            declined = DeclinedExperiment(fingerprint=bytes(32), cards=())
+            list_consents(open_site(home / "site"))[0].decisions.record_decline(declined)
+
+    monkeypatch.setattr(Host, "train", train)
+    monkeypatch.setattr("p2pftl.hospital.site_run.SAVE_SECONDS", 5.0)  # until a node stops itself
+    run_nodes(*homes)
+    assert list_events(tmp_path, events.TrainingStarted)
+    assert list_events(tmp_path, events.MessageSent) == []
+
+
+@pytest.mark.parametrize("reader", ["dicom", "labelled_volumes"])
+def test_withdrawal_from_dicom_folder_matches_exactly_the_patient_id(
+    tmp_path: Path, reader: str
+) -> None:
+    site = make_site(tmp_path / "site")
+    rows = ["file,label"]
+    for study, patient in enumerate(["5", "15", "115"]):
+        (tmp_path / "ct" / patient).mkdir(parents=True)
+        rows.append(f"{patient},{'ab'[study % 2]}")
+        for number, image in enumerate(make_series(patient, study)):
+            (tmp_path / f"ct/{patient}/{number}.dcm").write_bytes(encode(image))
+    (tmp_path / "ct/table.csv").write_text("\n".join(rows))
+    kind: Any = {"dicom": Dicom, "labelled_volumes": LabelledVolumes}[reader]
+    source = kind(
+        path=str(tmp_path / "ct"), manifest=str(tmp_path / "ct/table.csv"), classes=("a", "b")
+    )
+    catalogue = list_site_samples(source, 0)
+    command(tmp_path, "site", "withdraw", "15", "--in-advance")
+    _, shard = drop_excluded_samples(site, catalogue, Shard(catalogue.samples, (), ()))
+    assert {Path(one.file).relative_to(tmp_path).parts[1] for one in shard.train} == {"5", "115"}
