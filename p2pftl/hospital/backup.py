@@ -19,15 +19,15 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, describe_os_error
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.hospital.ledger.ledger_file import LEDGER_FILE, LEDGER_FOLDER, open_transaction
+from p2pftl.hospital.ledger.restore_hold import hold_releases
+from p2pftl.hospital.ledger.site_files import CONSENTS_FOLDER, SiteFiles
 from p2pftl.hospital.membership.federation_file import FEDERATION_SUFFIX, FINGERPRINT_FILE
 from p2pftl.hospital.membership.proposals import PROPOSALS_FOLDER
 from p2pftl.hospital.membership.site import SITE_FILE, Site
-from p2pftl.hospital.membership.site_files import CONSENTS_FOLDER, SiteFiles
 from p2pftl.hospital.pacs.answer_records import UNSENT
 from p2pftl.hospital.pacs.intake.inbox import Inbox
 from p2pftl.hospital.pacs.store import PACS_FOLDER, StudyStore
-from p2pftl.hospital.privacy.ledger_file import LEDGER_FILE, LEDGER_FOLDER, open_transaction
-from p2pftl.hospital.privacy.restore_hold import hold_releases
 from p2pftl.hospital.withdrawal import has_received_studies
 
 _SITE_PARTS = (SITE_FILE, "keys", CONSENTS_FOLDER, PROPOSALS_FOLDER, "published", "sources")

@@ -16,10 +16,10 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.hospital.ledger.site_files import CONSENTS_FOLDER
 from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.federation_file import Terms
 from p2pftl.hospital.membership.site import SITE_FILE, Site
-from p2pftl.hospital.membership.site_files import CONSENTS_FOLDER
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 

@@ -6,8 +6,8 @@ from copy import copy
 from dataclasses import dataclass, replace
 
 from p2pftl.data.cohort import Catalogue
+from p2pftl.hospital.ledger.exclusions import drop_excluded_samples
 from p2pftl.hospital.membership.site import Site
-from p2pftl.hospital.privacy.exclusions import drop_excluded_samples
 from p2pftl.hospital.privacy.sealed_cohort import hash_samples
 from p2pftl.hospital.privacy.twin_ledger import TwinLedger
 from p2pftl.scenario.participant_factory import ParticipantFactory

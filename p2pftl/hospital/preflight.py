@@ -18,6 +18,7 @@ from p2pftl.core.errors import CheckpointError, P2pftlError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.hospital.admission import AdmittedSite
 from p2pftl.hospital.data_locations import check_data_locations
+from p2pftl.hospital.ledger.ledger_file import detect_restore, is_unused_copy
 from p2pftl.hospital.live_scenario import make_live_participant_factory
 from p2pftl.hospital.membership.cards import SiteCard
 from p2pftl.hospital.membership.records import FORMAT_VERSION
@@ -30,7 +31,6 @@ from p2pftl.hospital.pacs.answers.service import check_destination
 from p2pftl.hospital.pacs.intake.service import check_intake
 from p2pftl.hospital.pacs.settings import PacsSettings
 from p2pftl.hospital.privacy.budget import check_budget, describe_budget
-from p2pftl.hospital.privacy.ledger_file import detect_restore, is_unused_copy
 from p2pftl.hospital.privacy.shared_profile import share_profile
 from p2pftl.hospital.site_plan import SitePlan, plan_site, read_site_data
 from p2pftl.reporting.results.evaluation.confounding import assess_site_confounding

@@ -12,6 +12,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.hospital.holdout import get_declared_classes
+from p2pftl.hospital.ledger.exclusions import drop_excluded_samples
 from p2pftl.hospital.membership.decisions import DecisionStore
 from p2pftl.hospital.membership.site import SITE_FILE, Site
 from p2pftl.hospital.pacs.patient_keys import remove_issuer_suffix
@@ -24,7 +25,6 @@ from p2pftl.hospital.pacs.training_data import (
     make_source_for_stored_studies,
     select_series,
 )
-from p2pftl.hospital.privacy.exclusions import drop_excluded_samples
 from p2pftl.hospital.privacy.patients import needs_patient_ids
 from p2pftl.hospital.privacy.sealed_cohort import get_sealed_data_hashes
 from p2pftl.hospital.privacy.twin_ledger import TwinLedger

@@ -8,12 +8,12 @@ import sys
 from pathlib import Path
 
 from p2pftl.hospital.admission import AdmittedSite
-from p2pftl.hospital.membership.site import Site
-from p2pftl.hospital.privacy.ledger_file import (
+from p2pftl.hospital.ledger.ledger_file import (
     STATE_VARIABLE,
     get_xdg_state_home,
     make_ledger_backup_folder,
 )
+from p2pftl.hospital.membership.site import Site
 
 _UNIT = """\
 # Save as /etc/systemd/system/p2pftl-{name}.service, then: systemctl enable --now p2pftl-{name}

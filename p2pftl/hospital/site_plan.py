@@ -17,6 +17,7 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Shard
 from p2pftl.data.findings import DataWarning
 from p2pftl.hospital.holdout import get_declared_classes, list_site_samples
+from p2pftl.hospital.ledger.exclusions import drop_excluded_samples
 from p2pftl.hospital.live_scenario import (
     SIMULATED_KEYS,
     force_safe_settings,
@@ -32,7 +33,6 @@ from p2pftl.hospital.membership.federation_file import (
 )
 from p2pftl.hospital.membership.site import SITE_FILE, Site, SiteTwin, open_site
 from p2pftl.hospital.membership.source_model import read_source_weights
-from p2pftl.hospital.privacy.exclusions import drop_excluded_samples
 from p2pftl.hospital.privacy.patients import (
     drop_unidentified_studies,
     group_files_into_patients,

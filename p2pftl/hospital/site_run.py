@@ -34,6 +34,7 @@ from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.hospital.admission import AdmittedSite, find_run_folder
 from p2pftl.hospital.data_locations import check_data_locations, record_data_locations
 from p2pftl.hospital.folder_twin import FolderTwinFactory
+from p2pftl.hospital.ledger.ledger_file import check_not_restored
 from p2pftl.hospital.live_run import LiveResults, ParticipantHosts, open_hosts
 from p2pftl.hospital.live_scenario import make_live_participant_factory
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal, read_end_date
@@ -52,7 +53,6 @@ from p2pftl.hospital.node.view import VIEW_FILE, NetworkView, serve_metrics
 from p2pftl.hospital.organiser import get_today
 from p2pftl.hospital.preflight import check_disk
 from p2pftl.hospital.privacy.budget import check_budget, make_ledger_opener
-from p2pftl.hospital.privacy.ledger_file import check_not_restored
 from p2pftl.hospital.privacy.shared_profile import share_profile
 from p2pftl.hospital.received import PacsTwinFactory
 from p2pftl.hospital.site_pacs import ANSWER_HOST, SitePacs

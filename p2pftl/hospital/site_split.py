@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.hospital.holdout import split_site, split_site_independently
+from p2pftl.hospital.ledger.ledger_file import open_decisions
 from p2pftl.hospital.membership.site import Site
-from p2pftl.hospital.privacy.ledger_file import open_decisions
 from p2pftl.scenario.schema import Scenario
 
 

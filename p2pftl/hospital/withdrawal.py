@@ -6,11 +6,11 @@ from p2pftl.data.cohort import SampleIdentity
 from p2pftl.data.patients import hash_given_ids
 from p2pftl.hospital.admission import find_run_folder
 from p2pftl.hospital.data_locations import list_data_locations
+from p2pftl.hospital.ledger.ledger_file import detect_restore
 from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.pacs.intake.withdrawal import clear_image_caches
 from p2pftl.hospital.pacs.store import PACS_FOLDER
-from p2pftl.hospital.privacy.ledger_file import detect_restore
 from p2pftl.hospital.site_plan import load_twin_data, read_extracted_terms
 
 

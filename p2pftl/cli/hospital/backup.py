@@ -58,8 +58,8 @@ def confirm_restore(
     """After a restore or a move, confirm what happened since, so that the node may run again."""
     from p2pftl.hospital.consortium.experiments import find_experiment
     from p2pftl.hospital.consortium.restore import describe_ledger, end_hold, enter_lost_release
+    from p2pftl.hospital.ledger.ledger_file import detect_restore
     from p2pftl.hospital.membership.site import open_site
-    from p2pftl.hospital.privacy.ledger_file import detect_restore
     from p2pftl.hospital.withdrawal import delete_restored_images
 
     site = find_federation(folder, federation)[0] if federation else open_site(folder)

@@ -23,9 +23,9 @@ def seal(
     from p2pftl.hospital.consortium.experiments import find_experiment
     from p2pftl.hospital.consortium.restore import end_hold
     from p2pftl.hospital.consortium.sealing import preview_cohort_to_seal
+    from p2pftl.hospital.ledger.ledger_file import is_unused_copy
     from p2pftl.hospital.membership.decisions import DecisionStore
     from p2pftl.hospital.membership.site import open_site
-    from p2pftl.hospital.privacy.ledger_file import is_unused_copy
 
     target = find_experiment(open_site(folder), experiment)
     name = target.terms.name

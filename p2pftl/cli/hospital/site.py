@@ -233,12 +233,12 @@ def status(
 ) -> int:
     """Show the last known status of every site in the federation."""
     from p2pftl.hospital.admission import find_run_folder
+    from p2pftl.hospital.ledger.ledger_file import check_not_restored
     from p2pftl.hospital.membership.decisions import read_end_date
     from p2pftl.hospital.membership.proposals import ProposalStore
     from p2pftl.hospital.membership.records import format_fingerprint
     from p2pftl.hospital.node.view import read_view
     from p2pftl.hospital.privacy.budget import describe_budget
-    from p2pftl.hospital.privacy.ledger_file import check_not_restored
     from p2pftl.reporting.results.profiles import tabulate_profiles_for_terminal
 
     site, consent = find_federation(folder, federation)
@@ -426,8 +426,8 @@ def federate(
     folder: SiteFolder = DEFAULT_FOLDER,
 ) -> int:
     """As the organiser, write the federation file that all sites run."""
+    from p2pftl.hospital.ledger.ledger_file import check_not_restored
     from p2pftl.hospital.membership.site import open_site
-    from p2pftl.hospital.privacy.ledger_file import check_not_restored
 
     # The command has four forms: create a federation, propose a follow-up, update, or prolong.
     creates = bool(files or out or settings or after)

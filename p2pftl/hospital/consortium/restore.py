@@ -11,13 +11,13 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.hospital.consortium.experiments import SiteExperiment
 from p2pftl.hospital.consortium.sealing import list_cohorts
+from p2pftl.hospital.ledger.ledger_file import open_transaction
+from p2pftl.hospital.ledger.restore_hold import mark_as_original
 from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.node.host import OUTBOX_FOLDER
 from p2pftl.hospital.pacs.intake.withdrawal import delete_paths
 from p2pftl.hospital.privacy.budget import plan_statistics_privacy_cost
-from p2pftl.hospital.privacy.ledger_file import open_transaction
-from p2pftl.hospital.privacy.restore_hold import mark_as_original
 from p2pftl.hospital.privacy.twin_ledger import TrainingPatients, TwinLedger
 
 

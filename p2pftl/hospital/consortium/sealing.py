@@ -17,6 +17,7 @@ from p2pftl.data.cohort import Sample
 from p2pftl.hospital.admission import find_run_folder
 from p2pftl.hospital.consortium.experiments import SiteExperiment
 from p2pftl.hospital.data_locations import check_data_locations
+from p2pftl.hospital.ledger.ledger_file import open_transaction
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.pacs.pull_problems import describe_pull_problems
@@ -28,7 +29,6 @@ from p2pftl.hospital.privacy.composition import (
     fits_budget,
     read_release_costs,
 )
-from p2pftl.hospital.privacy.ledger_file import open_transaction
 from p2pftl.hospital.privacy.patients import find_privacy_charges, needs_patient_ids
 from p2pftl.hospital.privacy.sealed_cohort import hash_samples
 from p2pftl.hospital.privacy.twin_ledger import TrainingPatients

@@ -19,6 +19,8 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.policy_files import CODE_FOLDER
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.terminal_text import format_count, quote_text
+from p2pftl.hospital.ledger.ledger_file import read_decisions, record_decisions
+from p2pftl.hospital.ledger.site_files import CONSENTS_FOLDER
 from p2pftl.hospital.membership.cards import MemberList, Members, SiteCard
 from p2pftl.hospital.membership.decisions import DecisionStore
 from p2pftl.hospital.membership.federation_file import (
@@ -36,8 +38,6 @@ from p2pftl.hospital.membership.privacy_terms import (
 )
 from p2pftl.hospital.membership.records import Count, Signed, StrictModel
 from p2pftl.hospital.membership.site import Site
-from p2pftl.hospital.membership.site_files import CONSENTS_FOLDER
-from p2pftl.hospital.privacy.ledger_file import read_decisions, record_decisions
 from p2pftl.scenario.load import DATA_PATTERN, iterate_strings
 from p2pftl.scenario.parsing.validation import PATH_KEYS
 from p2pftl.scenario.parsing.yaml_text import KeyPath

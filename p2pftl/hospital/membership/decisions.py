@@ -17,11 +17,11 @@ from typing import TypeVar, cast
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.hospital.ledger.ledger_file import read_decisions, record_decisions
+from p2pftl.hospital.ledger.site_files import CONSENTS_FOLDER, SiteFiles
 from p2pftl.hospital.membership.cards import Prolongation, SiteCard
 from p2pftl.hospital.membership.federation_file import Terms
 from p2pftl.hospital.membership.records import Key, Name, StrictModel
-from p2pftl.hospital.membership.site_files import CONSENTS_FOLDER, SiteFiles
-from p2pftl.hospital.privacy.ledger_file import read_decisions, record_decisions
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 R = TypeVar("R", bound=StrictModel)

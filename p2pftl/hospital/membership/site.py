@@ -20,17 +20,17 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.events import SinkPolicy
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.hospital.connections import is_loopback
+from p2pftl.hospital.ledger.exclusions import open_cleaned_store
+from p2pftl.hospital.ledger.restore_hold import mark_as_original
+from p2pftl.hospital.ledger.site_files import SiteFiles
 from p2pftl.hospital.membership.cards import URL_PATTERN, ParticipantEntry, SiteCard
 from p2pftl.hospital.membership.certificates import (
     make_tls_context,
     read_certificate,
     write_identity,
 )
-from p2pftl.hospital.membership.site_files import SiteFiles
 from p2pftl.hospital.pacs.settings import PacsSettings, ScannerRule, split_address
 from p2pftl.hospital.pacs.store import StudyStore
-from p2pftl.hospital.privacy.exclusions import open_cleaned_store
-from p2pftl.hospital.privacy.restore_hold import mark_as_original
 from p2pftl.scenario.parsing.error_messages import explain_validation_error
 from p2pftl.scenario.parsing.validation import PolicyField, SectionField, parse_dataclass
 from p2pftl.scenario.parsing.yaml_text import Document, parse_yaml, read_document

@@ -1,5 +1,4 @@
 """The site's privacy ledger, which tracks each patient's privacy cost across federations.
 
 May import `hospital.membership` and `hospital.pacs`; knows nothing of the node or the network.
-`hospital.membership` in turn stores its decisions through `ledger_file` and `exclusions`.
 """

@@ -10,6 +10,7 @@ from functools import partial
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.hospital.ledger.ledger_file import has_ledger, open_transaction
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal
 from p2pftl.hospital.membership.records import format_fingerprint
 from p2pftl.hospital.membership.site import SITE_FILE, Site
@@ -19,7 +20,6 @@ from p2pftl.hospital.privacy.composition import (
     find_reporting_delta,
     read_patient_costs,
 )
-from p2pftl.hospital.privacy.ledger_file import has_ledger, open_transaction
 from p2pftl.hospital.privacy.sealed_cohort import CohortSealTracker, hash_samples
 from p2pftl.hospital.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
 from p2pftl.learning.standardisation import find_standardised_head

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from p2pftl.hospital.privacy.ledger_file import Transaction
+from p2pftl.hospital.ledger.ledger_file import Transaction
 from p2pftl.learning.privacy.gaussian import compose_gaussian_releases
 
 ROUNDING = 1 + 1e-9  # float tolerance, so that three charges of 0.1 fit a budget of 0.3

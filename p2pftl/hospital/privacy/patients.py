@@ -14,8 +14,8 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, SampleIdentity
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.patients import merge_linked_patient_keys, pseudonymize_keys
+from p2pftl.hospital.ledger.ledger_file import Transaction
 from p2pftl.hospital.membership.site import SITE_FILE, Site
-from p2pftl.hospital.privacy.ledger_file import Transaction
 from p2pftl.scenario.schema import Scenario
 
 

@@ -22,8 +22,8 @@ from p2pftl.data.sources.profiles import (
     count_patients,
     measure_histograms,
 )
+from p2pftl.hospital.ledger.ledger_file import detect_restore, open_transaction, read_decisions
 from p2pftl.hospital.membership.site import Site
-from p2pftl.hospital.privacy.ledger_file import detect_restore, open_transaction, read_decisions
 from p2pftl.hospital.privacy.patients import assign_patient_numbers
 from p2pftl.scenario.federation import Federation
 

@@ -75,6 +75,9 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.cohort import Catalogue, Cohort, SampleIdentity, Shard
+from p2pftl.hospital.ledger.exclusions import count_exclusions, mask_excluded_samples
+from p2pftl.hospital.ledger.ledger_file import Transaction, open_transaction, read_decisions
+from p2pftl.hospital.ledger.restore_hold import hold_releases, make_hold_error, read_hold_reason
 from p2pftl.hospital.membership.site import SITE_FILE, Site
 from p2pftl.hospital.privacy.composition import (
     ReleaseCost,
@@ -82,14 +85,11 @@ from p2pftl.hospital.privacy.composition import (
     read_patient_costs,
     read_release_costs,
 )
-from p2pftl.hospital.privacy.exclusions import count_exclusions, mask_excluded_samples
-from p2pftl.hospital.privacy.ledger_file import Transaction, open_transaction, read_decisions
 from p2pftl.hospital.privacy.patients import (
     assign_patient_numbers,
     compute_keyed_hash,
     find_privacy_charges,
 )
-from p2pftl.hospital.privacy.restore_hold import hold_releases, make_hold_error, read_hold_reason
 from p2pftl.hospital.privacy.sealed_cohort import CohortSealTracker
 from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, make_candidate_image
 from p2pftl.learning.privacy.patient_groups import (

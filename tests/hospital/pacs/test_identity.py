@@ -14,12 +14,12 @@ from pydicom import dcmread
 from typer.testing import CliRunner
 
 from p2pftl.data.sources.volumes import Volumes
+from p2pftl.hospital.ledger.ledger_file import open_transaction
 from p2pftl.hospital.membership.site import create_site
 from p2pftl.hospital.pacs.answers.link import PacsLink
 from p2pftl.hospital.pacs.answers.outbox import Outbox
 from p2pftl.hospital.pacs.settings import PacsSettings
 from p2pftl.hospital.pacs.training_data import select_series
-from p2pftl.hospital.privacy.ledger_file import open_transaction
 from p2pftl.hospital.privacy.patients import assign_patient_numbers
 from p2pftl.hospital.received import list_received_studies, use_received_studies
 from p2pftl.hospital.site_plan import load_site_scenario

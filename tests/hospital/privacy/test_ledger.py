@@ -20,9 +20,9 @@ from p2pftl.data.bags import Bags, Pooling
 from p2pftl.data.cohort import Cohort
 from p2pftl.data.patients import make_sample_identity
 from p2pftl.hospital.consortium.restore import end_hold
+from p2pftl.hospital.ledger.ledger_file import make_ledger_backup_folder
 from p2pftl.hospital.membership.site import Site, SiteLimits, open_site
 from p2pftl.hospital.privacy.budget import describe_budget
-from p2pftl.hospital.privacy.ledger_file import make_ledger_backup_folder
 from p2pftl.hospital.privacy.twin_ledger import TrainingPatients, TwinLedger
 from tests.support.hospital.ledgers import make_cohort, make_site, open_ledger, release
 

@@ -13,16 +13,16 @@ import pytest
 from p2pftl.core import codes, events
 from p2pftl.hospital.backup import write_backup
 from p2pftl.hospital.consortium.experiments import find_experiment
+from p2pftl.hospital.ledger.ledger_file import (
+    detect_restore,
+    get_xdg_state_home,
+    make_ledger_backup_folder,
+)
 from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.decisions import DecisionStore, DeclinedExperiment
 from p2pftl.hospital.membership.site import Site, open_site
 from p2pftl.hospital.pacs.intake.rejection import delete_rejected_objects
 from p2pftl.hospital.privacy.budget import describe_budget
-from p2pftl.hospital.privacy.ledger_file import (
-    detect_restore,
-    get_xdg_state_home,
-    make_ledger_backup_folder,
-)
 from tests.support.hospital.consent_steps import agree
 from tests.support.hospital.copies import read_split
 from tests.support.hospital.federations import (

@@ -12,12 +12,12 @@ from p2pftl.data.cohort import Shard
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.hospital.holdout import list_site_samples
+from p2pftl.hospital.ledger.exclusions import drop_excluded_samples, record_withdrawn_samples
 from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.decisions import DecisionStore, DeclinedExperiment
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.node.host import Host
 from p2pftl.hospital.privacy.budget import describe_budget
-from p2pftl.hospital.privacy.exclusions import drop_excluded_samples, record_withdrawn_samples
 from tests.support.hospital.federations import (
     LDA,
     list_events,

@@ -6,9 +6,9 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from p2pftl.hospital.membership.site_files import SiteFiles
-from p2pftl.hospital.privacy.ledger_file import read_decisions
-from p2pftl.hospital.privacy.restore_hold import mark_as_original
+from p2pftl.hospital.ledger.ledger_file import read_decisions
+from p2pftl.hospital.ledger.restore_hold import mark_as_original
+from p2pftl.hospital.ledger.site_files import SiteFiles
 
 
 def copy_sites(source: Path, target: Path, **options: Any) -> Path:

@@ -99,8 +99,8 @@ def _find_patient(store: StudyStore, patient_id: str, issuer: str) -> str | None
 
 
 def _withdraw_from_folders(site: Site, patient_id: str, issuer: str, *, must_exist: bool) -> None:
+    from p2pftl.hospital.ledger.exclusions import record_withdrawn_samples
     from p2pftl.hospital.pacs.intake.withdrawal import clear_image_caches
-    from p2pftl.hospital.privacy.exclusions import record_withdrawn_samples
     from p2pftl.hospital.withdrawal import find_patient_in_folders
 
     fix = "--in-advance withdraws the ID all the same"

@@ -12,10 +12,10 @@ from examples.hospital import sites as hospital
 from examples.hospital.pacs import BuiltInPacs
 from p2pftl.core import events
 from p2pftl.hospital.consortium.experiments import find_experiment
-from p2pftl.hospital.membership.site import open_site
-from p2pftl.hospital.privacy.ledger_file import (
+from p2pftl.hospital.ledger.ledger_file import (
     make_ledger_backup_folder,
 )
+from p2pftl.hospital.membership.site import open_site
 from tests.support.hospital import watched
 from tests.support.hospital.federations import (
     join_and_seal,

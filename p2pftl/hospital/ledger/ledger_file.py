@@ -32,14 +32,14 @@ from typing import Any, Literal
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.hospital.membership.site_files import CONSENTS_FOLDER, SiteFiles
-from p2pftl.hospital.privacy.restore_hold import (
+from p2pftl.hospital.ledger.restore_hold import (
     COPIED,
     add_missing_stamp,
     hold_releases,
     make_hold_error,
     read_hold_reason,
 )
+from p2pftl.hospital.ledger.site_files import CONSENTS_FOLDER, SiteFiles
 
 logger = logging.getLogger(__name__)
 

@@ -14,16 +14,16 @@ from dataclasses import replace
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, SampleIdentity, Shard
 from p2pftl.data.patients import hash_given_ids
-from p2pftl.hospital.membership.site_files import SiteFiles
-from p2pftl.hospital.pacs.intake.rejection import delete_rejected_objects
-from p2pftl.hospital.pacs.intake.withdrawal import erase_again, withdraw_patient
-from p2pftl.hospital.pacs.store import BLOCKLISTS, Blocklist, StudyStore
-from p2pftl.hospital.privacy.ledger_file import (
+from p2pftl.hospital.ledger.ledger_file import (
     Transaction,
     open_transaction,
     read_decisions,
     record_decisions,
 )
+from p2pftl.hospital.ledger.site_files import SiteFiles
+from p2pftl.hospital.pacs.intake.rejection import delete_rejected_objects
+from p2pftl.hospital.pacs.intake.withdrawal import erase_again, withdraw_patient
+from p2pftl.hospital.pacs.store import BLOCKLISTS, Blocklist, StudyStore
 
 
 def record_withdrawn_samples(

@@ -14,7 +14,7 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.hospital.membership.site_files import SiteFiles
+from p2pftl.hospital.ledger.site_files import SiteFiles
 
 _HOLD_FILE = "privacy/restored"
 COPIED = "the site folder was restored, copied or moved, or its key got other permissions"
