@@ -191,7 +191,7 @@ class Shard:
     validation: tuple[Sample, ...]
     test: tuple[Sample, ...]
     own_test: tuple[Sample, ...] = ()
-    withdrawn: int = 0
+    withdrawn: int = field(default=0, kw_only=True)
 
     def find_own_test_rows(self) -> tuple[int, ...]:
         """Return the indices in `test` of the test samples from this twin's site.
