@@ -98,12 +98,15 @@ class SampleIdentity:
         images: fingerprint of the image's pixels, or of each slice of a volume
         lacks_patient_id: whether the sample is from a DICOM study that names no patient
         signature: see `compute_signature`, for finding near copies. May be empty.
+        given_ids: hashes of the IDs as the table or header gives them, by which an operator
+            withdraws the patient
     """
 
     patient: tuple[bytes, ...]
     images: tuple[bytes, ...]
     lacks_patient_id: bool = False
     signature: bytes = field(default=b"", repr=False, compare=False)
+    given_ids: tuple[bytes, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -186,12 +189,14 @@ class Shard:
     Attributes:
         test: test samples; the same for all twins, except with the data source `domains`
         own_test: the test samples that come from this twin's site
+        withdrawn: number of training samples that a live site has removed for withdrawals
     """
 
     train: tuple[Sample, ...]
     validation: tuple[Sample, ...]
     test: tuple[Sample, ...]
     own_test: tuple[Sample, ...] = ()
+    withdrawn: int = field(default=0, kw_only=True)
 
     def find_own_test_rows(self) -> tuple[int, ...]:
         """Return the indices in `test` of the test samples from this twin's site.

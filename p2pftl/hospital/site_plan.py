@@ -18,6 +18,7 @@ from p2pftl.data.cohort import Catalogue, DataSource, Shard
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.sources.by_patient import refuse_blocks
 from p2pftl.hospital.holdout import get_declared_classes, list_site_samples
+from p2pftl.hospital.ledger.exclusions import drop_excluded_samples
 from p2pftl.hospital.live_scenario import (
     SIMULATED_KEYS,
     force_safe_settings,
@@ -327,6 +328,7 @@ def load_twin_data(
         catalogue = scope_file_names_to_twin(catalogue, name)
     if obeys_seal:
         catalogue, shard = keep_sealed_samples(site, name, catalogue, shard)
+    catalogue, shard = drop_excluded_samples(site, catalogue, shard)
     if len(shard.train) > twin.max_samples:
         problem = (
             f"the twin has {len(shard.train):,} training images,"

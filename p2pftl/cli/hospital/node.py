@@ -79,11 +79,14 @@ def run_node(
 def _check_and_offer_seal(admission: "AdmittedSite", quiet: bool) -> None:
     """Check the site before an experiment's first start, and ask for a seal that is missing."""
     from p2pftl.hospital.consortium.experiments import SiteExperiment
+    from p2pftl.hospital.ledger.ledger_file import detect_restore
     from p2pftl.hospital.site_run import is_federation_over
     from p2pftl.reporting.results.event_log import EVENTS_FILE
 
     experiment = SiteExperiment.from_terms(admission.site, admission.file.terms)
     if experiment.is_declined or is_federation_over(experiment.site, experiment.terms):
+        return
+    if detect_restore(experiment.site):  # `run_site` deletes withdrawn images, and then refuses
         return
     if not (admission.folder / EVENTS_FILE).exists():
         _print_checks(admission, quiet)

@@ -27,14 +27,23 @@ def seal(
 ) -> int:
     """Show this site's patients and their privacy cost, and fix them as the cohort to share."""
     from p2pftl.hospital.consortium.experiments import find_experiment
+    from p2pftl.hospital.consortium.restore import end_hold
+    from p2pftl.hospital.ledger.ledger_file import is_unused_copy
     from p2pftl.hospital.membership.site import open_site
 
     target = find_experiment(open_site(folder), experiment)
     shown = _show_cohort(target, continuous=continuous)
+    if confirms_copy := is_unused_copy(target.site):
+        print_text(
+            "warning this site folder is a copy. By sealing you confirm that its original has"
+            " released, withdrawn and declined nothing; otherwise run p2pftl site confirm-restore"
+        )
     if not yes:
         action = f"release these patients for {target.terms.name}"
         prompts.require_confirmation(action, "the cohort was not sealed")
     _record_seal(target, shown)
+    if confirms_copy:
+        end_hold(target.site)
     return 0
 
 

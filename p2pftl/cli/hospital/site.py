@@ -232,6 +232,7 @@ def status(
 ) -> int:
     """Show the last known status of every site in the federation."""
     from p2pftl.hospital.admission import find_run_folder
+    from p2pftl.hospital.ledger.ledger_file import check_not_restored
     from p2pftl.hospital.membership.decisions import read_end_date
     from p2pftl.hospital.membership.proposals import ProposalStore
     from p2pftl.hospital.membership.records import format_fingerprint
@@ -241,6 +242,7 @@ def status(
     from p2pftl.reporting.results.profiles import tabulate_profiles_for_terminal
 
     site, consent = find_federation(folder, federation)
+    check_not_restored(site)  # the saved view is that of the backup
     terms = consent.terms
     view = read_view(find_run_folder(site, terms))
     ends = read_end_date(site.folder, terms)
@@ -421,6 +423,7 @@ def federate(
     folder: SiteFolder = DEFAULT_FOLDER,
 ) -> int:
     """As the organiser, write the federation file that all sites run."""
+    from p2pftl.hospital.ledger.ledger_file import check_not_restored
     from p2pftl.hospital.membership.site import open_site
 
     # The command has four forms: create a federation, propose a follow-up, update, or prolong.
@@ -443,6 +446,7 @@ def federate(
             fix=fix,
         )
     site = open_site(folder)
+    check_not_restored(site)  # an old member list would bring removed members back
     if prolong:
         _prolong(site, prolong, days)
     elif update and close_roster:

@@ -15,6 +15,7 @@ from p2pftl.data.cohort import Catalogue, Group, Sample, SampleIdentity, SiteSou
 from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.manifest import Manifest, ManifestRow
 from p2pftl.data.patients import (
+    hash_given_ids,
     hash_samples,
     make_sample_identity,
     merge_linked_patient_keys,
@@ -43,6 +44,7 @@ class ListedItem:
             grey and colour experiments, to keep its split and its privacy budget.
         dicom_patient: patient in the header of a volume whose table names no patients
         line: location of the manifest line that lists the item or its folder
+        given_ids: the patient's IDs in the table and the header, if `names` spells them otherwise
     """
 
     file: Path
@@ -65,6 +67,7 @@ class ListedItem:
     grey_fingerprint: bytes = b""
     dicom_patient: str = ""
     line: str = ""
+    given_ids: Sequence[str] = ()
 
 
 class CopyRule(Enum):
@@ -261,7 +264,8 @@ def build_catalogue(
 def _identify_item(item: ListedItem) -> SampleIdentity:
     images = (item.grey_fingerprint,) if item.grey_fingerprint else item.fingerprints
     identity = make_sample_identity(item.names, images, item.lacks_patient_id)
-    return replace(identity, signature=item.signature)
+    given_ids = hash_given_ids(item.given_ids or item.names)
+    return replace(identity, signature=item.signature, given_ids=given_ids)
 
 
 def explain_missing_patients(advice: str) -> DataWarning:

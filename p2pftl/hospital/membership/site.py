@@ -9,7 +9,6 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -21,6 +20,9 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.events import SinkPolicy
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.hospital.connections import is_loopback
+from p2pftl.hospital.ledger.exclusions import open_cleaned_store
+from p2pftl.hospital.ledger.restore_hold import mark_as_original
+from p2pftl.hospital.ledger.site_files import SiteFiles
 from p2pftl.hospital.membership.cards import URL_PATTERN, ParticipantEntry, SiteCard
 from p2pftl.hospital.membership.certificates import (
     make_tls_context,
@@ -39,7 +41,6 @@ from p2pftl.twin.security.key_files import check_permissions, read_private_keys,
 from p2pftl.twin.security.keys import PrivateKeys
 
 SITE_FILE = "site.yaml"
-CONSENTS_FOLDER = "consents"
 DEFAULT_MAX_SAMPLES = 100_000
 DEFAULT_EPSILON_BUDGET = 8.0
 MIN_PROFILE_PATIENTS = 5
@@ -272,7 +273,7 @@ class SiteConfig:
 
 
 @dataclass(frozen=True)
-class Site:
+class Site(SiteFiles):
     """A site's settings and its private folder of keys, consents and runs.
 
     Attributes:
@@ -280,37 +281,8 @@ class Site:
             shows those of no experiment.
     """
 
-    folder: Path
     config: SiteConfig
     experiment: str = ""
-
-    @property
-    def keys_folder(self) -> Path:
-        """Folder with the keys of the twins and the cloud."""
-        return self.folder / "keys"
-
-    @property
-    def identity_file(self) -> Path:
-        """File with the TLS key and certificate."""
-        return self.keys_folder / "site" / "tls.pem"
-
-    @property
-    def secret_file(self) -> Path:
-        """The path of the site's original key file, which also serves as a lock file."""
-        return self.identity_file.with_name("site.key")
-
-    @cached_property
-    def original_keys(self) -> PrivateKeys:
-        """The keys generated when the site was created, which key renewal does not change."""
-        return read_private_keys(self.secret_file.parent, self.secret_file.stem)
-
-    @property
-    def secret(self) -> bytes:
-        """The secret key for hashing patients in the data split, the ledger and pseudonyms.
-
-        The site card contains nothing derived from this key.
-        """
-        return self.original_keys.exchange
 
     @property
     def keys(self) -> PrivateKeys:
@@ -374,7 +346,7 @@ class Site:
 
     def open_store(self) -> StudyStore:
         """Open the store of the received studies; the caller closes it."""
-        return StudyStore(self.folder, self.secret, self.experiment)
+        return open_cleaned_store(self, self.experiment)
 
     def make_card(self) -> SiteCard:
         """Build the site card from the site's current settings and public keys.
@@ -449,6 +421,7 @@ def create_site(
         site.add_missing_keys()
         write_key_files(site.identity_file.parent, "site", PrivateKeys())
         write_identity(site.identity_file, site.config.name)
+        mark_as_original(site)
         write_atomically(folder / SITE_FILE, text, mode=0o600, durable=True)
     except OSError as error:
         raise _refuse_unwritable(folder, error) from None

@@ -48,7 +48,7 @@ def expire_unused_images(store: StudyStore, used: Set[str], now: float, keep_s: 
         unanswered = _select_keys(store, f"SELECT key FROM cohort WHERE {UNANSWERED}")
         due -= {key for key in due & unanswered if (store.originals / key).is_dir()}
         if due and due & _select_keys(store, _DECODED):
-            clear_image_caches(store)
+            clear_image_caches(store.site)
         for key in due:
             _mark_expired(store, key)
         stored = "SELECT key FROM series WHERE state != 'expired'"

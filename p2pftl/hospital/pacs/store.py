@@ -24,7 +24,7 @@ import hmac
 import json
 import sqlite3
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
@@ -39,6 +39,10 @@ from p2pftl.twin.quarantine import ScannerStatus
 
 PACS_FOLDER = "pacs"
 LOCK_TIMEOUT_S = 60.0
+
+Blocklist = Literal["withdrawn", "erased", "rejected"]
+"""The tables of pseudonyms that are refused for good. They mirror the site's privacy ledger."""
+BLOCKLISTS: tuple[Blocklist, ...] = ("withdrawn", "erased", "rejected")
 
 Tone = Literal["good", "info", "warn", "bad"]
 NoticeCallback = Callable[[str, Tone], None]
@@ -82,8 +86,8 @@ CREATE TABLE IF NOT EXISTS instances (
 CREATE INDEX IF NOT EXISTS instances_by_series ON instances (series);
 CREATE TABLE IF NOT EXISTS experiments (
     key TEXT PRIMARY KEY,            -- see `Terms.experiment_key`
-    rules TEXT,                      -- `IntakeRules` as JSON; NULL for data of version 0.3.0
-    label_file TEXT DEFAULT ''       -- where its rows of `labels` were read; NULL if unknown
+    rules TEXT,                      -- `IntakeRules` as JSON
+    label_file TEXT DEFAULT ''       -- where its rows of `labels` were read
 );
 CREATE TABLE IF NOT EXISTS matches (
     series TEXT NOT NULL,
@@ -285,13 +289,20 @@ class StudyStore:
         secret: the site's key, from which the pseudonyms are derived
         experiment: key of the experiment whose cohort and models are used, or "" at a site that has
             joined none
+        write_ledger: records blocked pseudonyms in the privacy ledger, if the site has one
 
     Raises:
-        CheckpointError: E509 if the store cannot be written, E502 if it is damaged, E505 if it
-            has the format of version 0.3.0
+        CheckpointError: E509 if the store cannot be written, E502 if it is damaged
     """
 
-    def __init__(self, site: Path, secret: bytes, experiment: str = "") -> None:
+    def __init__(
+        self,
+        site: Path,
+        secret: bytes,
+        experiment: str = "",
+        write_ledger: Callable[[Blocklist, Collection[str]], None] | None = None,
+    ) -> None:
+        self._write_ledger = write_ledger
         self.experiment = experiment
         self.site = site
         self.folder = site / PACS_FOLDER
@@ -321,19 +332,7 @@ class StudyStore:
             self._db.create_function("this_experiment", 0, lambda: experiment, deterministic=True)
             # Without secure_delete, the rows of a withdrawn patient would stay in free pages.
             self._db.execute("PRAGMA secure_delete = ON")
-            self._refuse_old_format()
             self._db.executescript(f"BEGIN; {_SCHEMA} COMMIT;")
-
-    def _refuse_old_format(self) -> None:
-        """Raise E505 for an index without experiments, whose cohort would appear to be empty."""
-        if self.query("SELECT 1 FROM pragma_table_info('series') WHERE name = 'part'"):
-            self.close()
-            raise CheckpointError(
-                codes.INCOMPATIBLE_VERSION,
-                "the received studies are in the format of p2pftl 0.3.0",
-                where=str(self.folder),
-                fix="start the node once with version 0.4.0, which converts them",
-            )
 
     def close(self) -> None:
         self._db.close()
@@ -387,6 +386,18 @@ class StudyStore:
             self.query("REPLACE INTO problems VALUES (?, ?)", name, time.time())
         else:
             self.query("DELETE FROM problems WHERE name = ?", name)
+
+    def block(self, blocklist: Blocklist, keys: Collection[str]) -> None:
+        """Refuse pseudonyms from now on. The ledger is written first, because it decides."""
+        if self._write_ledger:
+            self._write_ledger(blocklist, keys)
+        for key in keys:
+            self.query(f"INSERT OR IGNORE INTO {blocklist} VALUES (?)", key)
+
+    def serialize(self) -> bytes:
+        """Return the content of a file that holds the index."""
+        with self._translate_errors():
+            return self._db.serialize()
 
     def is_withdrawn(self, patient: str, series: str, study: str = "") -> bool:
         """Return whether a patient is withdrawn, or a withdrawal erased the series or study.

@@ -15,12 +15,12 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue
 from p2pftl.hospital.holdout import find_recorded_parts
+from p2pftl.hospital.ledger.ledger_file import has_ledger, open_transaction, read_decisions
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.privacy.composition import read_patient_costs
-from p2pftl.hospital.privacy.ledger_file import has_ledger, open_transaction
 from p2pftl.hospital.privacy.patients import find_ledger_numbers
 from p2pftl.hospital.privacy.public_images import check_public_images_at_member
-from p2pftl.hospital.site_split import read_split_record, split_patients
+from p2pftl.hospital.site_split import split_patients
 from p2pftl.scenario.schema import Scenario
 
 _ONE_ID = "give that person one ID, or keep only one of the IDs in the cohort"
@@ -81,7 +81,7 @@ def _check_one_key_per_ledger_patient(site: Site, catalogue: Catalogue) -> None:
 
 
 def _check_test_images_are_new(site: Site, scenario: Scenario, catalogue: Catalogue) -> None:
-    record = read_split_record(site)
+    record = read_decisions(site, "split")
     secret = site.secret
     identities = catalogue.map_identities()
     leaked = {

@@ -19,10 +19,9 @@ from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.sources.by_patient import locate_lines
 from p2pftl.data.tables import read_table
 from p2pftl.hospital.holdout import find_recorded_parts
+from p2pftl.hospital.ledger.ledger_file import has_ledger, open_transaction, read_decisions
 from p2pftl.hospital.membership.site import Site, SiteTwin
-from p2pftl.hospital.privacy.ledger_file import has_ledger, open_transaction
 from p2pftl.hospital.privacy.patients import find_ledger_numbers
-from p2pftl.hospital.site_split import read_split_record
 from p2pftl.scenario import public_images
 from p2pftl.scenario.schema import Scenario
 
@@ -63,7 +62,7 @@ def _check_public_images(
     site: Site, public: Sequence[SampleIdentity], patients: Sequence[SampleIdentity]
 ) -> None:
     public_images.check_images_are_public(public, patients)
-    record = read_split_record(site)
+    record = read_decisions(site, "split")
     secret = site.secret
     used = {one for one in public if find_recorded_parts(one.images, secret, record)}
     if has_ledger(site):
