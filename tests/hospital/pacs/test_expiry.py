@@ -172,8 +172,12 @@ def test_expired_series_returns_only_when_it_is_sent_again(hospital: Hospital) -
 def test_interrupted_expiry_leaves_no_partial_series_and_is_completed(
     hospital: Hospital, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def crash(*_: object) -> None:
-        raise KeyboardInterrupt
+    unlink = Path.unlink
+
+    def crash(path: Path, missing_ok: bool = False) -> None:
+        if path.suffix == ".dcm":
+            raise KeyboardInterrupt
+        unlink(path, missing_ok)
 
     hospital.receive(0)
     with monkeypatch.context() as patch:

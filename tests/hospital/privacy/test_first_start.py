@@ -11,6 +11,8 @@ from p2pftl.cli.hospital import node, prompts
 from p2pftl.experiments.runner.finalize import RunOutcome
 from p2pftl.hospital import site_run
 from p2pftl.hospital.admission import AdmittedSite
+from p2pftl.hospital.ledger.restore_hold import mark_as_original
+from p2pftl.hospital.membership.site import open_site
 from tests.support.hospital.federations import make_private
 from tests.support.hospital.nodes import (
     federate,
@@ -56,7 +58,7 @@ def test_run_seals_only_after_fingerprint_and_typed_yes(
     seals_at_start: list[bool],
 ) -> None:
     folder, fingerprint = invited
-    shutil.copytree(folder / "north/site", tmp_path / "site")
+    mark_as_original(open_site(shutil.copytree(folder / "north/site", tmp_path / "site")))
     starts = []
 
     def start(admission: AdmittedSite, *_: object, **__: object) -> RunOutcome:
