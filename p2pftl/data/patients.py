@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.data.cells import normalize_id
 from p2pftl.data.cohort import Sample, SampleIdentity
 from p2pftl.data.files import natural_sort_key
 
@@ -52,6 +53,17 @@ def hash_given_ids(ids: Iterable[str]) -> tuple[bytes, ...]:
     """Hash the non-empty IDs for `SampleIdentity.given_ids`."""
     texts = (text.strip().encode(errors="surrogatepass") for text in ids)
     return tuple(hashlib.sha256(text).digest() for text in texts if text)
+
+
+def normalize_patient_id(patient: str) -> str:
+    """Return the common form of an ID's spellings in tables, such as 7 and 007, or ab and AB."""
+    return normalize_id(patient.casefold())
+
+
+def hash_table_ids(ids: Iterable[str]) -> tuple[bytes, ...]:
+    """Hash each ID as written, and also in a form that all its spellings in tables share."""
+    written = [one.strip() for one in ids if one.strip()]
+    return hash_given_ids([*written, *(f"table\0{normalize_patient_id(one)}" for one in written)])
 
 
 def name_patient_by_path(file: Path, root: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pftl.data.cohort import SampleIdentity
-from p2pftl.data.patients import hash_given_ids
+from p2pftl.data.patients import hash_table_ids
 from p2pftl.hospital.admission import find_run_folder
 from p2pftl.hospital.data_locations import list_data_locations
 from p2pftl.hospital.ledger.ledger_file import detect_restore
@@ -25,13 +25,13 @@ def find_patient_in_folders(site: Site, patient_id: str) -> list[SampleIdentity]
     Raises:
         P2pftlError: if a twin's data cannot be listed
     """
-    (wanted,) = hash_given_ids([patient_id])
+    wanted = set(hash_table_ids([patient_id]))
     found = []
     for consent in list_consents(site)[-1:]:
         for name in list_data_locations(site):
             terms = read_extracted_terms(find_run_folder(site, consent.terms))
             data = load_twin_data(*terms, site, name, keep=False, obeys_seal=False)
-            found += [own for own in data.catalogue.identities if wanted in own.given_ids]
+            found += [own for own in data.catalogue.identities if wanted & {*own.given_ids}]
     return found
 
 

@@ -241,6 +241,10 @@ class Images(FileSource):
             for row, key in zip(rows, keys, strict=True)
             if row.file in facts
         ]
+        for item in items:  # an operator knows a patient folder by its own name
+            folder = item.names[0].rpartition("/")[2]
+            if folder in item.file.parent.parts:
+                item.given_ids = (*item.names, folder)
         for item, line in zip(items, _find_lines(items, manifest), strict=True):
             item.line = line
         if group != "patient":

@@ -17,6 +17,7 @@ from p2pftl.data.manifest import Manifest, ManifestRow
 from p2pftl.data.patients import (
     hash_given_ids,
     hash_samples,
+    hash_table_ids,
     make_sample_identity,
     merge_linked_patient_keys,
     pseudonymize_keys,
@@ -44,7 +45,8 @@ class ListedItem:
             grey and colour experiments, to keep its split and its privacy budget.
         dicom_patient: patient in the header of a volume whose table names no patients
         line: location of the manifest line that lists the item or its folder
-        given_ids: the patient's IDs in the table and the header, if `names` spells them otherwise
+        given_ids: the patient's IDs in the table or the path, if `names` spells them otherwise
+        header_id: the PatientID, in which capitals and leading zeros are significant
     """
 
     file: Path
@@ -68,6 +70,7 @@ class ListedItem:
     dicom_patient: str = ""
     line: str = ""
     given_ids: Sequence[str] = ()
+    header_id: str = ""
 
 
 class CopyRule(Enum):
@@ -264,7 +267,8 @@ def build_catalogue(
 def _identify_item(item: ListedItem) -> SampleIdentity:
     images = (item.grey_fingerprint,) if item.grey_fingerprint else item.fingerprints
     identity = make_sample_identity(item.names, images, item.lacks_patient_id)
-    given_ids = hash_given_ids(item.given_ids or item.names)
+    table_ids = [one for one in item.given_ids or item.names if one != item.header_id]
+    given_ids = hash_given_ids([item.header_id]) + hash_table_ids(table_ids)
     return replace(identity, signature=item.signature, given_ids=given_ids)
 
 

@@ -9,10 +9,10 @@ from itertools import combinations
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.cells import normalize_id
 from p2pftl.data.cohort import Sample
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import WarningCollector
+from p2pftl.data.patients import normalize_patient_id
 from p2pftl.data.sources.listing import ListedItem
 
 _MERGED = "have several spellings, such as 7, 7.0 and 007, which count as one patient"
@@ -46,9 +46,10 @@ def unify_patient_ids(
         sites: the site of each item, by default that of its manifest row
     """
     ids = [item.row.patient or item.patient for item in items]
-    in_headers = Counter(map(_normalize_patient, {*dicom_ids} & {*ids}))
+    in_headers = Counter(map(normalize_patient_id, {*dicom_ids} & {*ids}))
     keys = [
-        one if in_headers[_normalize_patient(one)] > 1 else _normalize_patient(one) for one in ids
+        one if in_headers[normalize_patient_id(one)] > 1 else normalize_patient_id(one)
+        for one in ids
     ]
     total = len({*keys})
 
@@ -80,7 +81,7 @@ def check_one_id_per_person(items: Sequence[ListedItem], sites: Sequence[str]) -
     """
     firsts: dict[str, ListedItem] = {}
     for item in items:
-        first = firsts.setdefault(_normalize_patient(item.patient), item)
+        first = firsts.setdefault(normalize_patient_id(item.patient), item)
         if first.patient != item.patient:
             problem = (
                 "a patient id has several spellings, such as 7 and 007, and differential privacy"
@@ -99,7 +100,7 @@ def unify_sample_patients(samples: Sequence[Sample]) -> list[Sample]:
 
     The rules are those of `unify_patient_ids`.
     """
-    keys = [_normalize_patient(sample.patient) for sample in samples]
+    keys = [normalize_patient_id(sample.patient) for sample in samples]
     sites = [sample.site for sample in samples]
     if _count_shared_ids(keys, sites) and _numbering_restarts(keys, sites):
         keys = _prefix_with_sites(keys, sites)
@@ -108,10 +109,6 @@ def unify_sample_patients(samples: Sequence[Sample]) -> list[Sample]:
 
 def _prefix_with_sites(keys: Sequence[str], sites: Sequence[str]) -> list[str]:
     return [f"{site}\0{key}" for site, key in zip(sites, keys, strict=True)]
-
-
-def _normalize_patient(patient: str) -> str:
-    return normalize_id(patient.casefold())
 
 
 def _count_shared_ids(ids: Iterable[str], values: Iterable[str]) -> int:

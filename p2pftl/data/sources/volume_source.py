@@ -104,7 +104,8 @@ def build_volume_listing(
     """
     headers = {k: finder.get_slices(own)[0].header for k, own in enumerate(volumes) if own.slices}
     for k, header in headers.items():
-        items[k].given_ids = (header.patient, *items[k].names)
+        items[k].given_ids = items[k].names
+        items[k].header_id = header.patient
         items[k].scanner = header.scanner
         items[k].slice_mm = header.thickness or items[k].slice_mm
     # Link the volumes of the same DICOM patient, unless a table names the patients.

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, SampleIdentity, Shard
-from p2pftl.data.patients import hash_given_ids
+from p2pftl.data.patients import hash_given_ids, hash_table_ids
 from p2pftl.hospital.ledger.ledger_file import (
     Transaction,
     open_transaction,
@@ -30,7 +30,7 @@ def record_withdrawn_samples(
     site: SiteFiles, patient_id: str, identities: Iterable[SampleIdentity]
 ) -> None:
     """Exclude an ID from all folders, and also these images under any other ID."""
-    contents = [*hash_given_ids([patient_id]), *(b"".join(own.images) for own in identities)]
+    contents = [*hash_table_ids([patient_id]), *(b"".join(own.images) for own in identities)]
     record_decisions(site, "withdrawn mark", {_mark(site, content): "" for content in contents})
 
 

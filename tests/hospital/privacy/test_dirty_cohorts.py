@@ -27,6 +27,7 @@ from p2pftl.data.sources import by_patient, dicom_patients
 from p2pftl.data.sources.listing import ListedItem
 from p2pftl.gossip_lda.private.contributions import sum_patient_histograms, sum_patient_statistics
 from p2pftl.hospital import site_plan
+from p2pftl.hospital.ledger.exclusions import record_withdrawn_samples
 from p2pftl.hospital.live_scenario import load_scenario_from_dict
 from p2pftl.hospital.membership.site import SiteLimits, SiteTwin, create_site
 from p2pftl.learning.lda.projection import Projection
@@ -47,6 +48,7 @@ AXES = 16
 SENSITIVITY = 1 + 1e-9
 TWIN = "ct-01"
 PERSON = 5
+SECRET = b"the same split in every run"
 DETECTION = {"task": {"use": "detection", "anchors": [6, 11, 22]}}
 TASKS: dict[str, dict[str, Any]] = {
     "volumes": {"task": "segmentation"},
@@ -95,7 +97,7 @@ class Bench:
             ),
         )
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(type(site), "secret", b"the same split in every run")
+            patch.setattr(type(site), "secret", SECRET)
             patch.setattr(site_plan, "is_sealed", lambda *_: mode == "sealed")
             patch.setattr(Scenario, "releases_test_scores", True)
             return site_plan.load_twin_data(values, folder / "s.yaml", site, TWIN, keep=False)
@@ -283,3 +285,22 @@ def test_search_finds_a_violation_if_patients_are_read_together(
     monkeypatch.setattr(site_plan, "list_site_samples", list_together)
     with pytest.raises(AssertionError, match="<="):
         check_sensitivity(Bench(tmp_path, "picture table"), 30, ["sealed"])
+
+
+@pytest.mark.parametrize("layout", [one for one in LAYOUTS if one not in UNNAMED_LAYOUTS])
+def test_withdrawal_by_id_alone_equals_removing_the_person_in_every_layout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: str
+) -> None:
+    bench = Bench(tmp_path, layout)
+    monkeypatch.setattr(type(bench.site), "secret", SECRET)
+    typed = f"00{PERSON}"  # a spreadsheet has dropped the zeros
+    if layout.startswith("dicom"):
+        record_withdrawn_samples(bench.site, "004", ())  # not the PatientID 4
+        typed = str(PERSON)
+    elif layout == "patient folders":
+        typed = f"p{PERSON}"
+    record_withdrawn_samples(bench.site, typed, ())
+    scans = [make_scans(person)[0] for person in range(1, 8)]
+    federation = bench.load(scans, "unsealed")
+    kept = {int(Path(one.file).name[0]) for one in federation.catalogue.samples}
+    assert kept == {1, 2, 3, 4, 6, 7}
