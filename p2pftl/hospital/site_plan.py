@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
@@ -64,6 +64,12 @@ SIMULATED_DATA_KEYS = ("split", "left_out_sites", "permuted_labels", "folds", "f
 TERMS_FOLDER = "terms"
 FEW_TEST_PATIENTS = 10
 LOW_TRAINING_SHARE = 0.8  # warn if the training set is below this fraction of its expected size
+
+ListingPurpose = Literal["run", "seal", "search"]
+"""Why a twin's data are listed. Only a "run" leaves out the files that came after the seal.
+
+A "search" finds patients to withdraw or to charge, so it skips faults instead of refusing them.
+"""
 
 
 @dataclass(frozen=True)
@@ -293,12 +299,9 @@ def load_twin_data(
     name: str,
     *,
     keep: bool,
-    obeys_seal: bool = True,
+    purpose: ListingPurpose = "run",
 ) -> Federation:
-    """List one twin's samples and split them by patient, saving the split if `keep` is set.
-
-    Without `obeys_seal`, files that were added after the cohort was sealed are listed too.
-    """
+    """List one twin's samples and split them by patient, saving the split if `keep` is set."""
     twin = site.config.twins[name]
     cache = str(site.folder.absolute() / SITE_CACHE)
     if twin.learns_from_scanner:
@@ -313,23 +316,29 @@ def load_twin_data(
         refuse_blocks(twin.files_per_patient, f"{SITE_FILE}: twins.{name}.files_per_patient")
     if twin.scanner:
         check_models_for_pacs_results(scenario, site)
-    catalogue = list_site_samples(scenario.data.source, scenario.seed)
+    # After the seal, one patient's new file must not stop the release of the others.
+    may_refuse = purpose == "seal" or (purpose == "run" and not is_sealed(site, name))
+    source = scenario.data.source
+    if not may_refuse and hasattr(source, "broken"):
+        source = replace(source, broken="skip")  # type: ignore[type-var]
+    catalogue = list_site_samples(source, scenario.seed)
     if needs_patient_ids(site, name, scenario):
         catalogue = drop_unidentified_studies(catalogue, name)
-    check_colour_is_declared(scenario, catalogue)
+    if may_refuse:
+        check_colour_is_declared(scenario, catalogue)
     names_patients = catalogue.group == "patient"
     if twin.files_per_patient and catalogue.group == "image":
         catalogue = group_files_into_patients(catalogue, twin.files_per_patient)
     scenario.task.check_data(catalogue)
-    if scenario.privacy and not (obeys_seal and is_sealed(site, name)):
+    if scenario.privacy and may_refuse:
         check_private_cohort(site, scenario, catalogue)
     shard = split_patients(site, scenario, catalogue, keep=keep)
     if not names_patients:
         catalogue = scope_file_names_to_twin(catalogue, name)
-    if obeys_seal:
+    if purpose == "run":
         catalogue, shard = keep_sealed_samples(site, name, catalogue, shard)
     catalogue, shard = drop_excluded_samples(site, catalogue, shard)
-    if len(shard.train) > twin.max_samples:
+    if purpose != "search" and len(shard.train) > twin.max_samples:
         problem = (
             f"the twin has {len(shard.train):,} training images,"
             f" but the site card allows {twin.max_samples:,}"

@@ -30,7 +30,7 @@ def find_patient_in_folders(site: Site, patient_id: str) -> list[SampleIdentity]
     for consent in list_consents(site)[-1:]:
         for name in list_data_locations(site):
             terms = read_extracted_terms(find_run_folder(site, consent.terms))
-            data = load_twin_data(*terms, site, name, keep=False, obeys_seal=False)
+            data = load_twin_data(*terms, site, name, keep=False, purpose="search")
             found += [own for own in data.catalogue.identities if wanted & {*own.given_ids}]
     return found
 

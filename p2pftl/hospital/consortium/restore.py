@@ -52,7 +52,7 @@ def enter_lost_release(experiment: SiteExperiment) -> Iterator[str]:
     if experiment.proposal:
         problem = f"{terms.name} is only proposed"
         raise UsageError(codes.NO_CONSENT, problem, fix="run p2pftl site approve first")
-    cohorts, _ = list_cohorts(experiment)
+    cohorts, _ = list_cohorts(experiment, "search")
     for name, cohort in cohorts.items():
         charge = plan_statistics_privacy_cost(cohort, terms.fingerprint)
         shard = cohort.shards[name]

@@ -42,6 +42,7 @@ from p2pftl.hospital.privacy.sealed_cohort import hash_samples
 from p2pftl.hospital.privacy.twin_ledger import TrainingPatients
 from p2pftl.hospital.received import list_received_studies, use_received_studies
 from p2pftl.hospital.site_plan import (
+    ListingPurpose,
     build_site_federation,
     load_site_scenario,
     load_twin_data,
@@ -77,7 +78,7 @@ def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -
     """
     site = experiment.site
     _check_can_seal(experiment, is_continuous=is_continuous)
-    cohorts, digests = list_cohorts(experiment)
+    cohorts, digests = list_cohorts(experiment, "seal")
     check_twins_agree_on_patients({name: one.catalogue for name, one in cohorts.items()})
     notes = [f"{name}: {note}" for name, one in cohorts.items() for note in one.catalogue.notes]
     if site.config.pacs:
@@ -94,7 +95,7 @@ def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -
 
 
 def list_cohorts(
-    experiment: SiteExperiment,
+    experiment: SiteExperiment, purpose: ListingPurpose
 ) -> tuple[dict[str, Federation], dict[str, frozenset[bytes]]]:
     """Return each twin's present data for an experiment, sealed or not, and their digests.
 
@@ -109,9 +110,9 @@ def list_cohorts(
     for name, twin in site.config.twins.items():
         if twin.learns_from_scanner:
             scenario = load_site_scenario(values, path)
-            cohorts[name], digests[name] = _list_received_cohort(scenario, site, name)
+            cohorts[name], digests[name] = _list_received_cohort(scenario, site, name, purpose)
         else:
-            cohorts[name] = load_twin_data(values, path, site, name, keep=False, obeys_seal=False)
+            cohorts[name] = load_twin_data(values, path, site, name, keep=False, purpose=purpose)
             digests[name] = frozenset(hash_samples(site, cohorts[name].catalogue))
     return cohorts, digests
 
@@ -157,7 +158,7 @@ def _list_obstacles(experiment: SiteExperiment) -> Iterator[tuple[str, str]]:
 
 
 def _list_received_cohort(
-    scenario: Scenario, site: Site, name: str
+    scenario: Scenario, site: Site, name: str, purpose: ListingPurpose
 ) -> tuple[Federation, frozenset[bytes]]:
     """List the usable studies that a twin has received from its scanner or PACS.
 
@@ -168,9 +169,14 @@ def _list_received_cohort(
     with closing(site.open_store()) as store:
         needs_ids = needs_patient_ids(site, name, scenario)
         series = select_series(
-            store, name, by_mask=False, needs_patient_ids=needs_ids, is_private=True
+            store,
+            name,
+            by_mask=scenario.data.source.has_masks,
+            needs_patient_ids=needs_ids,
+            is_private=True,
         )
-        check_accessions_are_unique(store, name)
+        if purpose == "seal":
+            check_accessions_are_unique(store, name)
         sql = "SELECT study FROM cohort WHERE twin = ? AND state != 'unselected'"
         unusable = {row[0] for row in store.query(sql, name)} - {one.study for one in series}
         # The running twin lists its series through a temporary table too, so use another one.
@@ -179,7 +185,8 @@ def _list_received_cohort(
             source = replace(scenario.data.source, manifest=table)  # type: ignore[type-var]
             scenario = replace(scenario, data=replace(scenario.data, source=source))
             studies = list_received_studies(scenario, site, name, series, keep=False)
-    check_private_cohort(site, scenario, studies.catalogue)
+    if purpose == "seal":
+        check_private_cohort(site, scenario, studies.catalogue)
     notes = list(studies.notes)
     if unusable:
         reasons = "no label, no PatientID, missing slices, a quarantine or expired images"

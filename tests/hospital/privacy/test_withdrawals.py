@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -145,3 +146,17 @@ def test_withdrawal_from_dicom_folder_matches_exactly_the_patient_id(
     command(tmp_path, "site", "withdraw", "15", "--in-advance")
     _, shard = drop_excluded_samples(site, catalogue, Shard(catalogue.samples, (), ()))
     assert {Path(one.file).relative_to(tmp_path).parts[1] for one in shard.train} == {"5", "115"}
+
+
+@pytest.mark.slow
+def test_faults_after_seal_block_only_the_next_seal(tmp_path: Path) -> None:
+    (north,) = federate_and_seal(tmp_path, 1, **make_private(tmp_path))
+    shutil.copy(north / "ct/ill/0.png", north / "ct/ill/copy.png")
+    (north / "ct/ill/broken.png").write_bytes(b"broken")
+    with (north / "ct/manifest.csv").open("a") as table:
+        table.write("ill/copy.png,ill,second,train\nill/broken.png,ill,late,train\n")
+    assert p2pftl(north, "site", "seal", "--yes").exit_code == 2
+    command(north, "site", "withdraw", "ID-ill-3")
+    assert "23 training" in p2pftl(north, "site", "check", "../lung.federation").output
+    command(north, "site", "confirm-restore", "--yes", "--released=lung")
+    assert "23 patients spent" in describe_budget(open_site(north / "site"))
