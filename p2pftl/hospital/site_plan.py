@@ -14,7 +14,7 @@ from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Catalogue, DataSource, Shard
+from p2pftl.data.cohort import Catalogue, DataSource, Shard, SiteSource
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.sources.by_patient import refuse_blocks
 from p2pftl.hospital.holdout import get_declared_classes, list_site_samples
@@ -335,9 +335,9 @@ def load_twin_data(
     shard = split_patients(site, scenario, catalogue, keep=keep)
     if not names_patients:
         catalogue = scope_file_names_to_twin(catalogue, name)
+    catalogue, shard = _drop_withdrawn_files(site, source, catalogue, shard)
     if purpose == "run":
         catalogue, shard = keep_sealed_samples(site, name, catalogue, shard)
-    catalogue, shard = drop_excluded_samples(site, catalogue, shard)
     if purpose != "search" and len(shard.train) > twin.max_samples:
         problem = (
             f"the twin has {len(shard.train):,} training images,"
@@ -351,6 +351,17 @@ def load_twin_data(
     ]
     catalogue = replace(catalogue, notes=(*catalogue.notes, *notes))
     return build_site_federation(scenario, catalogue, {name: shard})
+
+
+def _drop_withdrawn_files(
+    site: Site, source: DataSource, catalogue: Catalogue, shard: Shard
+) -> tuple[Catalogue, Shard]:
+    """Leave out withdrawn samples, and delete the pixels that were cached to recognise them."""
+    kept, shard = drop_excluded_samples(site, catalogue, shard)
+    if files := {one.file for one in catalogue.samples} - {one.file for one in kept.samples}:
+        assert isinstance(source, SiteSource)
+        source.open_cache().delete_entries(files)
+    return kept, shard
 
 
 def _list_split_warnings(scenario: Scenario, catalogue: Catalogue, shard: Shard) -> Iterator[str]:

@@ -195,6 +195,21 @@ class DecodeCache:
                 stored = store.read_entry(slot)  # read back, to memory-map large arrays
             yield stored or decoded
 
+    def delete_entries(self, paths: Set[str]) -> None:
+        """Delete what was decoded from these files, or from the files in these folders.
+
+        Raises:
+            DataError: E307 or E509 if the cache cannot be written
+        """
+        places = {Path(os.path.abspath(path)) for path in paths}
+        # A withdrawal or an expiry may clear the whole cache meanwhile.
+        with translate_cache_errors(self.folder), suppress(FileNotFoundError):
+            for entry in self.data_folder.glob("*/[!.]*"):
+                head = entry_file.read_entry_header(str(entry))
+                files = [Path(os.fsdecode(file)) for file in head["files"]] if head else []
+                if any(file in places or file.parent in places for file in files):
+                    entry.unlink(missing_ok=True)
+
     def allocate_array(self, shape: Sequence[int], dtype: npt.DTypeLike) -> Array:
         """Return an array of zeros, memory-mapped from a temporary file if it is large.
 

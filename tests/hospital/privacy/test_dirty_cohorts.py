@@ -43,6 +43,7 @@ from tests.support.dirty_cohorts import (
     make_scans,
     write_cohort,
 )
+from tests.support.hospital.pacs_studies import list_files
 
 AXES = 16
 SENSITIVITY = 1 + 1e-9
@@ -304,3 +305,5 @@ def test_withdrawal_by_id_alone_equals_removing_the_person_in_every_layout(
     federation = bench.load(scans, "unsealed")
     kept = {int(Path(one.file).name[0]) for one in federation.catalogue.samples}
     assert kept == {1, 2, 3, 4, 6, 7}
+    cached = b"".join(map(Path.read_bytes, list_files(bench.site.folder / "cache")))
+    assert {person for person in range(1, 8) if b"/%d-a" % person in cached} == kept
