@@ -1,4 +1,4 @@
-"""Find a patient in a site's folders, and delete restored copies of withdrawn patients."""
+"""Find a patient in a site's folders, and delete what the node holds of withdrawn patients."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from p2pftl.hospital.admission import find_run_folder
 from p2pftl.hospital.data_locations import list_data_locations
 from p2pftl.hospital.ledger.ledger_file import detect_restore
 from p2pftl.hospital.membership.consent import list_consents
+from p2pftl.hospital.membership.federation_file import Terms
 from p2pftl.hospital.membership.site import Site
+from p2pftl.hospital.network.spool import delete_unsent_messages
 from p2pftl.hospital.pacs.intake.withdrawal import clear_image_caches
 from p2pftl.hospital.pacs.store import PACS_FOLDER
 from p2pftl.hospital.site_plan import load_twin_data, read_extracted_terms
@@ -33,6 +35,15 @@ def find_patient_in_folders(site: Site, patient_id: str) -> list[SampleIdentity]
             data = load_twin_data(*terms, site, name, keep=False, purpose="search")
             found += [own for own in data.catalogue.identities if wanted & {*own.given_ids}]
     return found
+
+
+def recall_unsent_messages(site: Site, terms: Terms) -> None:
+    """Delete an experiment's messages that still wait for a link, after a withdrawal or decline.
+
+    Private statistics stay. They were released when they were charged, and a sum may need them.
+    """
+    if not terms.outline.has_private_statistics:
+        delete_unsent_messages(find_run_folder(site, terms))
 
 
 def delete_restored_images(site: Site) -> None:

@@ -15,8 +15,7 @@ from p2pftl.hospital.ledger.ledger_file import open_transaction
 from p2pftl.hospital.ledger.restore_hold import mark_as_original
 from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.site import Site
-from p2pftl.hospital.node.host import OUTBOX_FOLDER
-from p2pftl.hospital.pacs.intake.withdrawal import delete_paths
+from p2pftl.hospital.network.spool import delete_unsent_messages
 from p2pftl.hospital.privacy.budget import plan_statistics_privacy_cost
 from p2pftl.hospital.privacy.twin_ledger import TrainingPatients, TwinLedger
 
@@ -69,5 +68,6 @@ def end_hold(site: Site) -> None:
     """Let a restored site release again. Errors are those of `open_transaction`."""
     with open_transaction(site):
         # These messages were written before the withdrawals and declines that came since.
-        delete_paths(site.folder.glob(f"*/{OUTBOX_FOLDER}/*~*"))
+        for run in site.folder.iterdir():
+            delete_unsent_messages(run)
         mark_as_original(site)

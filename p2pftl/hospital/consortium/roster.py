@@ -18,6 +18,7 @@ from p2pftl.hospital.network.decline_notices import send_decline_notices
 from p2pftl.hospital.node.sum_waiting import WaitReason
 from p2pftl.hospital.node.view import read_view
 from p2pftl.hospital.organiser import find_organiser_key, sign_member_list
+from p2pftl.hospital.withdrawal import recall_unsent_messages
 
 
 def decline_experiment(experiment: SiteExperiment) -> list[str]:
@@ -34,6 +35,7 @@ def decline_experiment(experiment: SiteExperiment) -> list[str]:
     cards = tuple(consent.load_members().cards.values())
     declined = DeclinedExperiment(fingerprint=terms.fingerprint, cards=cards)
     DecisionStore(site.folder, terms.experiment_key).record_decline(declined)
+    recall_unsent_messages(site, terms)
     proposals = ProposalStore(site.folder, list_consents(site)[-1].terms)
     if proposals.is_pending():
         number, path = proposals.extract_federation_file()

@@ -14,6 +14,7 @@ from pathlib import Path
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.scenario.schema import NAME_PATTERN
 
+OUTBOX_FOLDER = "outbox"
 KEPT_ROUNDS = 2
 QUOTA_MESSAGES = 4  # disk quota per sender and receiver, in messages of the maximum size
 MAX_FILES_PER_PAIR = 64
@@ -149,3 +150,10 @@ class MessageSpool:
         """Move a fully received message file into the spool. It must be on the same disk."""
         file.replace(self.get_path(message))
         self._completed.append((source, message))
+
+
+def delete_unsent_messages(run: Path, sender: str = "*") -> None:
+    """Delete one twin's or all messages in a run folder's outbox. The node may be running."""
+    for file in run.glob(f"{OUTBOX_FOLDER}/*~{sender}~*~*"):
+        if MessageId.parse(file.name):
+            file.unlink(missing_ok=True)

@@ -29,7 +29,7 @@ from p2pftl.experiments.runner.evaluation import collect_twin_predictions, estim
 from p2pftl.experiments.runner.final_models import save_final_models, store_frozen_layers
 from p2pftl.experiments.runner.public_model import save_public_model
 from p2pftl.experiments.runner.run_folder import LOCAL_BASELINE_FOLDER, PRIVACY_FOLDER, STATE_FOLDER
-from p2pftl.hospital.network.spool import MessageId
+from p2pftl.hospital.network.spool import OUTBOX_FOLDER, MessageId, delete_unsent_messages
 from p2pftl.hospital.network.status import StatisticsSharingStatus, TwinStatus
 from p2pftl.hospital.node.append_log import SENT_FOLDER, AppendLog
 from p2pftl.hospital.node.local_baseline import LocalBaseline
@@ -54,7 +54,6 @@ from p2pftl.twin.transport.mailbox import Mailbox
 from p2pftl.twin.transport.messages import Message
 from p2pftl.twin.twin import Twin
 
-OUTBOX_FOLDER = "outbox"
 MAX_WAITING_UPDATES = 8  # per sender
 _LENGTH_BYTES = 4  # file layout: header length, encrypted header, encrypted payload
 P = ParamSpec("P")
@@ -215,9 +214,11 @@ class Host:
 
     def _check_withdrawals(self) -> None:
         if self._ledger and self._ledger.has_excluded_samples():
+            if not self._ledger.is_batched:
+                delete_unsent_messages(self._outbox.parent, self.name)
             raise DataWithdrawn
 
-    def _clear_for_release(self, outputs: list[io.Output], is_in_round: bool) -> bool:
+    def _clear_for_release(self, outputs: list[io.Output]) -> bool:
         """Return whether the messages among `outputs` may leave. The ledger checks batches itself.
 
         Raises:
@@ -228,8 +229,7 @@ class Host:
         # A trained model that is not sent in this round is sent in a later one.
         if not any(isinstance(one, io.Send | events.TrainingFinished) for one in outputs):
             return True
-        if is_in_round:
-            self._check_withdrawals()
+        self._check_withdrawals()
         return self._ledger.allows_release()
 
     def check_known_releases(self, earlier: TwinStatus) -> None:
@@ -326,9 +326,8 @@ class Host:
         # Each sent message produces a receipt, which is fed back as a further input.
         inputs: deque[io.Input] = deque([first])
         while inputs:
-            is_in_round = isinstance(peer, Twin) and peer.current_round is not None
             outputs = peer.handle(now, inputs.popleft())
-            may_send = self._clear_for_release(outputs, is_in_round)
+            may_send = self._clear_for_release(outputs)
             for output in outputs:
                 match output:
                     case io.Send() if not may_send:

@@ -21,7 +21,7 @@ from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.network.decline_notices import send_decline_notices_forever
 from p2pftl.hospital.network.peer_client import PeerClient
 from p2pftl.hospital.network.peer_server import PeerServer
-from p2pftl.hospital.network.spool import MessageId, MessageSpool
+from p2pftl.hospital.network.spool import OUTBOX_FOLDER, MessageId, MessageSpool
 from p2pftl.hospital.network.status import StatusBoard, Swap, TwinStatus
 from p2pftl.hospital.network.transport_state import TransportState
 from p2pftl.hospital.node.driver import (
@@ -30,7 +30,6 @@ from p2pftl.hospital.node.driver import (
     ParticipantDriver,
     RunClock,
 )
-from p2pftl.hospital.node.host import OUTBOX_FOLDER
 from p2pftl.hospital.node.presence import PresenceTracker
 
 INBOX_FOLDER = "inbox"

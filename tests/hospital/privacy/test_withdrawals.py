@@ -17,8 +17,9 @@ from p2pftl.hospital.ledger.exclusions import drop_excluded_samples, record_with
 from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.decisions import DecisionStore, DeclinedExperiment
 from p2pftl.hospital.membership.site import open_site
-from p2pftl.hospital.node.host import Host
+from p2pftl.hospital.node.host import DataWithdrawn, Host
 from p2pftl.hospital.privacy.budget import describe_budget
+from p2pftl.twin import io
 from tests.support.hospital.federations import (
     LDA,
     list_events,
@@ -160,3 +161,36 @@ def test_faults_after_seal_block_only_the_next_seal(tmp_path: Path) -> None:
     assert "23 training" in p2pftl(north, "site", "check", "../lung.federation").output
     command(north, "site", "confirm-restore", "--yes", "--released=lung")
     assert "23 patients spent" in describe_budget(open_site(north / "site"))
+
+
+@pytest.mark.slow
+def test_finished_twin_serves_no_record_after_withdrawal_and_outbox_is_emptied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    north, south = federate_and_seal(tmp_path, 2, **LDA)
+    original = Host.train
+    hosts: dict[str, Any] = {}
+
+    def train(host: Host) -> None:
+        hosts[host.name] = host
+        original(host)
+
+    monkeypatch.setattr(Host, "train", train)
+    run_nodes(north, south)
+    waiting = next(north.glob("site/lung-*/outbox")) / "ct-02~ct-01~1~1"
+    waiting.touch()
+    command(north, "site", "withdraw", "ID-ill-3")
+    assert not waiting.exists()
+
+    # South starts again, and asks for north's record.
+    asker = hosts["ct-02"].peer
+    asker.restore(bytes(asker.snapshot()), 2)
+    wanted = asker.exchange.store.pack_inventory()
+    asker.send_message(1e3, "ct-01", "request", wanted)
+    (request,) = [one for one in asker.handle(1e3, io.MembersChanged()) if isinstance(one, io.Send)]
+    with pytest.raises(DataWithdrawn):
+        hosts["ct-01"].handle(1e3, io.Received("ct-02", request.message, 1e3), {"ct-02"}, set())
+
+    waiting.touch()
+    command(north, "site", "decline", "--yes")
+    assert not waiting.exists()

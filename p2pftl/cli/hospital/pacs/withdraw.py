@@ -57,9 +57,10 @@ def withdraw(
     Your own files are never deleted. Safe while the node is running.
     """
     from p2pftl.data.dicom.patient_ids import is_placeholder_id
+    from p2pftl.hospital.membership.consent import list_consents
     from p2pftl.hospital.membership.site import open_site
     from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
-    from p2pftl.hospital.withdrawal import has_received_studies
+    from p2pftl.hospital.withdrawal import has_received_studies, recall_unsent_messages
 
     site = open_site(folder)
     patient = (prompt_for_identifier("PatientID") if patient is None else patient).strip()
@@ -75,6 +76,8 @@ def withdraw(
     _withdraw_from_folders(site, patient, issuer, must_exist=not (key or in_advance))
     if key is None:
         _refuse_later_studies(site, patient, issuer)
+    for consent in list_consents(site):
+        recall_unsent_messages(site, consent.terms)
     print_text("Data of this patient are left out from now on. The withdrawal has these limits:")
     for line in NOT_UNDONE:
         print_text(f"  - {line}")
