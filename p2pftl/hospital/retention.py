@@ -121,6 +121,7 @@ def _list_used_series(site: Site) -> set[str]:
         for name, twin in site.config.twins.items():
             if twin.learns_from_scanner:
                 series = select_series(store, name, by_mask=False)
+                series += select_series(store, name, by_mask=False, is_private=True)
                 series += select_series(store, name, by_mask=True)
                 sealed = get_sealed_data_hashes(seal, name)
                 used |= {one.key for one in series if not sealed or one.digest in sealed}

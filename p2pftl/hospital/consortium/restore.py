@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -16,8 +17,10 @@ from p2pftl.hospital.ledger.restore_hold import mark_as_original
 from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.network.spool import delete_unsent_messages
+from p2pftl.hospital.pacs.store import RESTART_EXPIRY
 from p2pftl.hospital.privacy.budget import plan_statistics_privacy_cost
 from p2pftl.hospital.privacy.twin_ledger import TrainingPatients, TwinLedger
+from p2pftl.hospital.withdrawal import has_received_studies
 
 
 def describe_ledger(site: Site) -> Iterator[str]:
@@ -66,6 +69,9 @@ def enter_lost_release(experiment: SiteExperiment) -> Iterator[str]:
 
 def end_hold(site: Site) -> None:
     """Let a restored site release again. Errors are those of `open_transaction`."""
+    if has_received_studies(site):  # the backup may lack the labels and seals that keep them
+        with closing(site.open_store()) as store:
+            store.query(RESTART_EXPIRY)
     with open_transaction(site):
         # These messages were written before the withdrawals and declines that came since.
         for run in site.folder.iterdir():

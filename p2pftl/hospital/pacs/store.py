@@ -48,6 +48,9 @@ Tone = Literal["good", "info", "warn", "bad"]
 NoticeCallback = Callable[[str, Tone], None]
 """Writes one line to the node's log, from any thread. The line must hold no patient data."""
 
+RESTART_EXPIRY = "REPLACE INTO uses SELECT key, NULL FROM series WHERE state != 'expired';"
+"""SQL: give every stored series a full period before it expires, during which an alert shows."""
+
 _SCHEMA = f"""
 CREATE TABLE IF NOT EXISTS series (
     key TEXT PRIMARY KEY,            -- pseudonymous SeriesInstanceUID
@@ -332,7 +335,9 @@ class StudyStore:
             self._db.create_function("this_experiment", 0, lambda: experiment, deterministic=True)
             # Without secure_delete, the rows of a withdrawn patient would stay in free pages.
             self._db.execute("PRAGMA secure_delete = ON")
-            self._db.executescript(f"BEGIN; {_SCHEMA} COMMIT;")
+            has_expiry = self.query("SELECT 1 FROM sqlite_master WHERE name = 'uses'")
+            upgrade = "" if has_expiry else RESTART_EXPIRY
+            self._db.executescript(f"BEGIN; {_SCHEMA} {upgrade} COMMIT;")
 
     def close(self) -> None:
         self._db.close()

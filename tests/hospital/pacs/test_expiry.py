@@ -15,6 +15,7 @@ from pydicom.dataset import Dataset
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.hospital import retention
 from p2pftl.hospital.consortium.experiments import select_experiment
+from p2pftl.hospital.consortium.restore import end_hold
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal
 from p2pftl.hospital.membership.site import Site, open_site
 from p2pftl.hospital.pacs import expiry
@@ -35,10 +36,12 @@ from tests.support.hospital.pacs_studies import (
     Bench,
     list_files,
     make_mask,
+    make_rejection_note,
     make_series,
     open_bench,
 )
 from tests.support.hospital.received_results import answer
+from tests.support.hospital.site_link import set_label
 
 DAY = 86_400
 SCENARIO = """
@@ -224,3 +227,40 @@ def test_expiry_deletes_only_own_copies_despite_links_and_forged_index(
     hospital.count_after(11)
     assert [file.read_bytes() for file in theirs] == before
     assert {path.name for path in mixed.iterdir()} == {"folder", "my-scan.dcm"}
+
+
+def test_sealed_series_stays_when_another_patient_gets_its_accession_number(
+    hospital: Hospital,
+) -> None:
+    bench = hospital.bench
+    set_label(bench.store, bench.store.pseudonymize_accession("A1"), "healthy")
+    bench.receive(make_series("first", 0, AccessionNumber="A1"))
+    bench.work()
+    (sealed,) = select_series(bench.store, TWIN, by_mask=False, is_private=True)
+    seal = Seal(digests={TWIN: frozenset({sealed.digest})})
+    DecisionStore(hospital.site.folder, hospital.site.experiment).record_cohort_seal(seal)
+    bench.receive(make_series("second", 1, AccessionNumber="A1"))
+    bench.work()
+    hospital.count_after(11)
+    assert bench.work() == [("complete", 6), ("expired", 0)]
+
+
+@pytest.mark.parametrize("event", ["restore", "upgrade"])
+def test_old_series_get_a_full_period_after_restore_or_upgrade(
+    hospital: Hospital, event: str
+) -> None:
+    hospital.receive(0)
+    if event == "restore":
+        end_hold(hospital.site)
+    else:
+        hospital.bench.store.query("DROP TABLE uses")
+    assert [*map(hospital.count_after, (30, 39, 41))] == [6, 6, 0]
+
+
+def test_rejection_note_does_not_reopen_expired_series_of_its_study(hospital: Hospital) -> None:
+    hospital.receive(0)
+    hospital.count_after(11)
+    hospital.bench.receive(images := make_series(series=1))
+    hospital.bench.work()
+    hospital.bench.receive([make_rejection_note([*images, *make_series()])])
+    assert hospital.bench.work() == [("expired", 0)]

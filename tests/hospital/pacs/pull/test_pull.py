@@ -21,6 +21,7 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.hospital.pacs.answers.answerer import PacsResultProducer
+from p2pftl.hospital.pacs.expiry import expire_unused_images
 from p2pftl.hospital.pacs.intake import inbox, service, worker
 from p2pftl.hospital.pacs.intake.service import IntakeService
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
@@ -397,3 +398,13 @@ def test_pull_fetches_only_studies_of_patient_that_cohort_names(
     rows = f"AccessionNumber,{column},label", f"1,{value},healthy", f"typo,{value},healthy"
     assert rig.pull(*rows) == {"typo": "other_patient"}
     assert rig.archive.retrieved == [wanted[0].SeriesInstanceUID]
+
+
+@only_web
+def test_expired_study_is_pulled_again(rig: Rig) -> None:
+    rig.add("1", 0)
+    for _ in range(2):
+        assert not rig.pull("AccessionNumber,label", "1,healthy")
+        assert rig.list_labels() == ["healthy"]
+        assert len(list_files(rig.store.studies)) == 2
+        assert expire_unused_images(rig.store, set(), time.time() + 10, 1) == 1
