@@ -15,6 +15,7 @@ _CHECKLIST = """\
 Enter whatever is missing above, before you confirm:
   a withdrawal       p2pftl site withdraw --in-advance
   a decline          p2pftl site decline --experiment NAME
+  a stop or a pin    see p2pftl site models; choose with site pin, or remove pacs.answers
   a removed member   add --federation FILE, with the organiser's newest file
   a release          add --released NAME; the other members can tell you"""
 

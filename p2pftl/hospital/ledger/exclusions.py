@@ -1,15 +1,19 @@
 """Keep withdrawn patients and recalled images out of a site's data, as its ledger demands.
 
 Received studies are the node's own copies, and are deleted. The files of a folder belong to the
-user, so their samples are only left out.
+user, so their samples are only left out. Models that later labels have stopped stay stopped too.
 """
 
 from __future__ import annotations
 
 import hmac
-from collections.abc import Collection, Hashable, Iterable, Sequence
+import json
+from collections.abc import Hashable, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
+from operator import itemgetter
+from typing import Any
 
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, SampleIdentity, Shard
@@ -21,6 +25,7 @@ from p2pftl.hospital.ledger.ledger_file import (
     record_decisions,
 )
 from p2pftl.hospital.ledger.site_files import SiteFiles
+from p2pftl.hospital.pacs.answer_records import invalidate_unsent_pacs_results
 from p2pftl.hospital.pacs.intake.rejection import delete_rejected_objects
 from p2pftl.hospital.pacs.intake.withdrawal import erase_again, withdraw_patient
 from p2pftl.hospital.pacs.store import BLOCKLISTS, Blocklist, StudyStore
@@ -95,20 +100,19 @@ def open_cleaned_store(site: SiteFiles, experiment: str) -> StudyStore:
     Raises:
         P2pftlError: any error of `StudyStore` or `open_decisions`
     """
-
-    def write_ledger(blocklist: Blocklist, keys: Collection[str]) -> None:
-        record_decisions(site, blocklist, dict.fromkeys(keys, ""))
-
-    store = StudyStore(site.folder, site.secret, experiment, write_ledger)
+    store = StudyStore(site.folder, site.secret, experiment, partial(record_decisions, site))
     with ExitStack() as on_error:
         on_error.callback(store.close)
         missed = {}
         for blocklist in BLOCKLISTS:
             applied = {key for (key,) in store.query(f"SELECT * FROM {blocklist}")}
             decided = read_decisions(site, blocklist).keys()
-            write_ledger(blocklist, applied - decided)  # version 0.4.0 wrote only the index
+            # Version 0.4.0 wrote only the index.
+            record_decisions(site, blocklist, dict.fromkeys(applied - decided, ""))
             missed[blocklist] = decided - applied
         _delete_again(store, missed)
+        if _list_missed_stops(site, store):
+            _stop_again(site, store)
         on_error.pop_all()
     return store
 
@@ -126,6 +130,26 @@ def _delete_again(store: StudyStore, missed: dict[Blocklist, set[str]]) -> None:
     if missed["rejected"]:
         with store.transaction():
             delete_rejected_objects(store, missed["rejected"])
+
+
+def _list_missed_stops(site: SiteFiles, store: StudyStore) -> list[dict[str, Any]]:
+    known = {" ".join(row) for row in store.query("SELECT experiment, twin, hash FROM stops")}
+    decided = read_decisions(site, "stop")
+    missed = [json.loads(row) for key, row in decided.items() if row and key not in known]
+    return sorted(missed, key=itemgetter("stopped"))
+
+
+def _stop_again(site: SiteFiles, store: StudyStore) -> None:
+    """Apply the stops that the index has missed. No older model takes over without a pin."""
+    with store.transaction():  # look again under the lock, because the node may be changing a stop
+        for stop in _list_missed_stops(site, store):
+            store.query("INSERT INTO stops VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", *stop.values())
+            store.query(
+                "DELETE FROM serving WHERE experiment = ? AND twin = ? AND (hash = ? OR ?)",
+                *itemgetter("experiment", "twin", "hash", "was_serving")(stop),
+            )
+            own = "model = ? AND series IN (SELECT key FROM series WHERE twin = ?)"
+            invalidate_unsent_pacs_results(store, own, stop["hash"], stop["twin"])
 
 
 def _mark(site: SiteFiles, content: bytes) -> str:

@@ -97,6 +97,7 @@ DecisionKind = Literal[
     "members",  # experiment -> its newest signed member list
     "card",  # "EXPERIMENT CARD" -> "revoked", or "confirmed" again
     "split",  # keyed hash of a patient or image -> train, val or test
+    "stop",  # "EXPERIMENT TWIN MODEL" -> its row in the index as JSON, or "" once it is lifted
     "lost release",  # experiment with a release whose values were lost in a restore
 ]
 

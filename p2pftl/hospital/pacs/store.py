@@ -24,7 +24,7 @@ import hmac
 import json
 import sqlite3
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
@@ -43,6 +43,7 @@ LOCK_TIMEOUT_S = 60.0
 Blocklist = Literal["withdrawn", "erased", "rejected"]
 """The tables of pseudonyms that are refused for good. They mirror the site's privacy ledger."""
 BLOCKLISTS: tuple[Blocklist, ...] = ("withdrawn", "erased", "rejected")
+LedgerWriter = Callable[[Blocklist | Literal["stop"], Mapping[str, str]], None]
 
 Tone = Literal["good", "info", "warn", "bad"]
 NoticeCallback = Callable[[str, Tone], None]
@@ -292,7 +293,7 @@ class StudyStore:
         secret: the site's key, from which the pseudonyms are derived
         experiment: key of the experiment whose cohort and models are used, or "" at a site that has
             joined none
-        write_ledger: records blocked pseudonyms in the privacy ledger, if the site has one
+        write_ledger: records blocked pseudonyms and stops in the ledger, if the site has one
 
     Raises:
         CheckpointError: E509 if the store cannot be written, E502 if it is damaged
@@ -303,7 +304,7 @@ class StudyStore:
         site: Path,
         secret: bytes,
         experiment: str = "",
-        write_ledger: Callable[[Blocklist, Collection[str]], None] | None = None,
+        write_ledger: LedgerWriter = lambda kind, values: None,
     ) -> None:
         self._write_ledger = write_ledger
         self.experiment = experiment
@@ -394,10 +395,15 @@ class StudyStore:
 
     def block(self, blocklist: Blocklist, keys: Collection[str]) -> None:
         """Refuse pseudonyms from now on. The ledger is written first, because it decides."""
-        if self._write_ledger:
-            self._write_ledger(blocklist, keys)
+        self._write_ledger(blocklist, dict.fromkeys(keys, ""))
         for key in keys:
             self.query(f"INSERT OR IGNORE INTO {blocklist} VALUES (?)", key)
+
+    def copy_stop_to_ledger(self, twin: str, model: str) -> None:
+        """Record a model's row of `stops`, or its absence, in the transaction that changed it."""
+        key = self.experiment, twin, model
+        rows = self.query("SELECT * FROM stops WHERE (experiment, twin, hash) = (?, ?, ?)", *key)
+        self._write_ledger("stop", {" ".join(key): json.dumps(dict(rows[0])) if rows else ""})
 
     def serialize(self) -> bytes:
         """Return the content of a file that holds the index."""

@@ -86,6 +86,7 @@ class AnswerWatch:
                 *(twin, model, now, window[0].created, window[-1].created, len(window)),
                 *(score.describe(), was_serving, was_pinned),
             )
+            store.copy_stop_to_ledger(twin, model)
         effect = "stops answering" if was_serving else "cannot be used again"
         why = explain_promotion_blocker(store, twin, model)
         self._say(f"{twin}: model {model} {effect}, as it {why}", "bad")
@@ -97,6 +98,7 @@ class AnswerWatch:
         with store.transaction():
             sql = "DELETE FROM stops WHERE experiment = this_experiment() AND twin = ? AND hash = ?"
             store.query(sql, twin, model)
+            store.copy_stop_to_ledger(twin, model)
             is_usable = is_model_stored(store, twin, model) and not is_at_chance(store, twin, model)
             resumes = is_usable and stop["was_serving"] and not get_serving_model(store, twin)[0]
             if resumes:

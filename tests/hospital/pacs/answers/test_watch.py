@@ -15,7 +15,7 @@ from pydicom import dcmread
 
 from p2pftl.core.errors import UsageError
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
-from p2pftl.hospital.pacs.models import get_serving_model, is_at_chance, pin_model
+from p2pftl.hospital.pacs.models import get_serving_model, is_at_chance, pin_model, serve_model
 from p2pftl.hospital.pacs.site_link import LiveScannerLink
 from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.hospital.pacs.training_data import select_series
@@ -31,6 +31,7 @@ from tests.support.hospital.answering import (
     take_for_proven,
     write_images,
 )
+from tests.support.hospital.ledgers import make_site
 from tests.support.hospital.pacs_results import answer_all, read_values
 from tests.support.hospital.pacs_studies import ANSWERS, make_mask, make_series, open_bench
 from tests.support.hospital.site_link import add_to_cohort, read_keys, run_cycle
@@ -248,3 +249,24 @@ def test_sent_segmentation_is_scored_while_it_has_a_mask(
     assert 0 < found.truth < found.answer <= 1
     store.query("DELETE FROM masks")
     assert not score()
+
+
+@pytest.mark.parametrize("is_lifted", [False, True])
+@pytest.mark.parametrize("in_backup", ["bad", "older"])
+def test_restored_index_keeps_a_stop_unless_it_was_lifted(
+    tmp_path: Path, in_backup: str, is_lifted: bool
+) -> None:
+    site = make_site(tmp_path / "site")
+    logged = LoggedStore(site.open_store)
+    with closing(logged.store) as store:
+        serve_model(store, TWIN, in_backup, is_pinned=True)
+        backup = store.serialize()
+        serve_model(store, TWIN, "bad", is_pinned=True)
+        send(store, "bad", range(40))
+        label(logged, range(40), agrees=False)
+        label(logged, range(40), agrees=is_lifted)
+    (store.folder / "index.sqlite").write_bytes(backup)
+    with closing(site.open_store()) as store:
+        AnswerWatch(store, TWIN, logged.say).judge(2000.0)
+        assert get_serving_model(store, TWIN)[0] == (in_backup if is_lifted else "")
+        assert is_at_chance(store, TWIN, "bad") != is_lifted
