@@ -20,6 +20,7 @@ from p2pftl.hospital.pacs.intake.outcomes import OUTCOMES
 from p2pftl.hospital.pacs.overview import RECENT_S, PacsResultCounts, SiteOverview, read_overview
 from p2pftl.hospital.pacs.settings import DicomTls, PacsSettings
 from p2pftl.hospital.pacs.store import PACS_FOLDER, StudyStore
+from p2pftl.hospital.pacs.training_data import count_ambiguous_labels
 from p2pftl.hospital.site_content import LOST_ANSWERS, format_lifecycle
 from p2pftl.reporting.results.formatting import format_bytes, format_sentence
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
@@ -108,6 +109,7 @@ def _list_store_alerts(
         "disk": [*_list_expiry_alerts(store, settings)],
         "intake": [
             *_list_intake_alerts(store, settings, now),
+            *_list_accession_alerts(store, twins),
             *list_unused_study_alerts(overview),
             *list_patient_identity_alerts(overview, twins),
         ],
@@ -178,6 +180,16 @@ def _list_intake_alerts(
         if now - arrived > SILENT_DAYS * SECONDS_PER_DAY:
             title = f"No study for {twin} since {format_local_time(arrived)}"
             yield OperatorAlert("warn", title, "Check that the PACS still forwards its studies.")
+
+
+def _list_accession_alerts(store: StudyStore, twins: Collection[str]) -> Iterator[OperatorAlert]:
+    if count := sum(count_ambiguous_labels(store, twin) for twin in twins):
+        title = f"Series labelled by an accession number of several patients: {count:,}"
+        advice = (
+            "Add a column PatientID to pacs.labels, or remove these lines. Until then, no further"
+            " private batch is formed."
+        )
+        yield OperatorAlert("warn", title, advice)
 
 
 def list_certificate_alerts(key: str, tls: DicomTls, now: float) -> Iterator[OperatorAlert]:

@@ -11,6 +11,7 @@ from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.hospital.pacs.training_data import (
     LabelledSeries,
+    count_ambiguous_labels,
     has_unfinished_pull,
     record_series_splits,
     select_series,
@@ -72,7 +73,8 @@ class LiveScannerLink:
         is_private: see `select_series`
         batch_patients: new series are held back until they cover this many new patients. Other
             members can observe when that happens, so patients are counted before the scenario
-            selects and splits them. No batch is formed while a pull is unfinished.
+            selects and splits them. No batch is formed while a pull is unfinished, or while
+            `site seal` would refuse an ambiguous label.
 
     Attributes:
         studies: the currently loaded samples
@@ -176,7 +178,7 @@ class LiveScannerLink:
         if self._sealed is not None:
             return [one for one in series if one.digest in self._sealed]
         used = [one for one in series if one.digest in self._used.keys]
-        if is_pulling:
+        if is_pulling or (self._is_private and count_ambiguous_labels(self._store, self.name)):
             return used
         new = {one.patient for one in series} - {one.patient for one in used}
         return series if len(new) >= self._batch_patients else used

@@ -43,6 +43,10 @@ _BY_MASK = f"""
 SELECT key, study, patient, images, acquired, '' AS label, key AS owner
 FROM cohort WHERE {_USABLE} AND key IN (SELECT series FROM own_masks) ORDER BY arrived DESC
 """
+_AMBIGUOUS = f"""
+SELECT 1 FROM labelled WHERE {_USABLE} AND label IS NOT own_label AND owner NOT IN (
+    SELECT key FROM label_details WHERE keyword = 'PatientID' AND experiment = this_experiment()
+)"""
 _MASKS = "SELECT series, key FROM own_masks LEFT JOIN mask_times USING (key) ORDER BY made, arrived"
 
 
@@ -125,12 +129,16 @@ def select_series(
     ]
 
 
+def count_ambiguous_labels(store: StudyStore, twin: str) -> int:
+    """Count the series whose line fits several patients, who share its accession number."""
+    return len(store.query(_AMBIGUOUS, twin))
+
+
 def check_accessions_are_unique(store: StudyStore, twin: str) -> None:
     """Raise E334 if a series has its label from an accession number of several patients."""
-    sql = f"SELECT 1 FROM labelled WHERE {_USABLE} AND label IS NOT own_label"
-    if count := len(store.query(sql, twin)):
+    if count := count_ambiguous_labels(store, twin):
         problem = f"{count} series are labelled by an accession number that several patients have"
-        fix = "label these studies by StudyInstanceUID, or remove their lines"
+        fix = "add a column PatientID, label by StudyInstanceUID, or remove these lines"
         raise UsageError(codes.INVALID_MANIFEST, problem, where="pacs.labels", fix=fix)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from p2pftl.data.patients import make_sample_identity
 from p2pftl.gossip_lda.private.statistics import sum_clipped_statistics
 from p2pftl.hospital.holdout import list_site_samples, split_site_independently
 from p2pftl.hospital.membership.site import create_site
+from p2pftl.hospital.pacs.site_link import LiveScannerLink
 from p2pftl.hospital.pacs.training_data import (
     LabelledSeries,
     check_accessions_are_unique,
@@ -35,8 +37,11 @@ from p2pftl.hospital.privacy.cohort_checks import (
 )
 from p2pftl.hospital.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
 from p2pftl.hospital.received import list_received_studies, use_received_studies
+from p2pftl.hospital.site_alerts import list_alerts
 from p2pftl.hospital.site_plan import load_site_scenario
+from tests.support.hospital.label_tables import write_table
 from tests.support.hospital.pacs_studies import TWIN, make_series, open_bench
+from tests.support.hospital.site_link import read_keys, run_cycle
 
 AXES = 32
 SENSITIVITY = 1 + 1e-9
@@ -267,3 +272,25 @@ def test_seal_refuses_patient_with_images_of_several_at_another_twin_or_in_ledge
     check_private_cohort(site, scenario, one)
     with pytest.raises(DataError, match="E306"):
         check_private_cohort(site, scenario, several)
+
+
+def test_continuous_batch_waits_until_shared_accession_number_names_its_patient(
+    tmp_path: Path,
+) -> None:
+    twins = {TWIN: {"scanner": {"station": "SYNTH"}}}
+    settings = {"name": "a", "via": ["b"], "pacs": {"callers": ["PACS"]}, "twins": twins}
+    site = create_site(tmp_path, settings)
+    table = tmp_path / "labels.csv"
+    with (
+        open_bench(tmp_path, key=site.secret, labels=table) as bench,
+        closing(site.open_store()) as own,
+    ):
+        link = LiveScannerLink(TWIN, own, read_keys, 1, by_mask=False, is_private=True)
+        for study in range(2):
+            bench.receive(make_series(f"P{study}", study, AccessionNumber="A1"))
+        bench.work()
+        write_table(bench, table, "AccessionNumber,label\nA1,healthy\n")
+        assert not run_cycle(link)
+        assert any("accession" in one.title for one in list_alerts(site, None, 0)["intake"])
+        write_table(bench, table, "AccessionNumber,PatientID,label\nA1,P0,healthy\n")
+        assert run_cycle(link) == {own.pseudonymize_uid(make_series("P0")[0].SeriesInstanceUID)}
