@@ -63,14 +63,17 @@ class StatisticsSharingStatus(StrictModel):
     """A twin's readiness to release a batch of class statistics.
 
     Attributes:
-        cohort: a `SealState`, or "empty" if the twin had nothing to offer at the last roll call
+        cohort: a `SealState`, or "empty" if the twin had nothing to offer at the last roll call.
+            With "lost", it never will, because a restore has lost one of its releases.
+        masked_round: the last round in which the twin masked a value, counted from 1
         open_sum: the members of the sum for which the twin has masked a value and lacks the total
         sums: number of totals that the twin has
         awaits_scores: whether the twin has the total of the statistics, but not yet that of the
             test scores. `sums` is 0 meanwhile.
     """
 
-    cohort: Literal["unsealed", "outdated", "ready", "empty"]
+    cohort: Literal["unsealed", "outdated", "ready", "empty", "lost"]
+    masked_round: Count = 0
     open_sum: tuple[Name, ...] = ()
     sums: Count = 0
     awaits_scores: bool = False

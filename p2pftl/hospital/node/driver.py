@@ -369,9 +369,10 @@ class ParticipantDriver:
             retry=lambda: self.host.call(Host.flush),
         )
         self._busy_seconds += time.monotonic() - began
-        if self._release and step.open_sum and step.open_sum != self._release.open_sum:
+        if self._release and step.masked_round > self._release.masked_round:
             # The twin has paid. Operators must not read until the round's end that waiting is free.
-            self._release = self._release.model_copy(update={"open_sum": step.open_sum})
+            news = {"open_sum": step.open_sum, "masked_round": step.masked_round}
+            self._release = self._release.model_copy(update=news)
             self.node.client.urgent.notify()
         for message in step.sent:
             self.node.client.send(message)

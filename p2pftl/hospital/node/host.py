@@ -77,7 +77,7 @@ class HostOutputs:
         sent: messages that are in the outbox now
         held: sender and number of the received messages that are not merged yet
         completed_sums: for each total that the twin holds, the twins whose patients are in it
-        open_sum: see `StatisticsSharingStatus`
+        open_sum, masked_round: see `StatisticsSharingStatus`
         is_behind: whether, in lockstep, another twin has begun a round that this one has not
     """
 
@@ -90,6 +90,7 @@ class HostOutputs:
     is_behind: bool = False
     completed_sums: dict[Roster, tuple[str, ...]] = field(default_factory=dict)
     open_sum: tuple[str, ...] = ()
+    masked_round: int = 0
 
 
 class Host:
@@ -180,7 +181,11 @@ class Host:
             open_sum=state.open.roster.names if state.open else (),
             sums=sums,
             awaits_scores=awaits_scores,
+            masked_round=state.answered + 1,
         )
+        # This stops further rounds, so it is said only after one in which to fetch the totals.
+        if contributor.has_offer is False and contributor.twin.ledger.has_lost_release():
+            status = status.model_copy(update={"cohort": "lost"})
         return StatisticsSharingProgress(
             status, self._batch_sum.needs_another_round, self._batch_sum.is_called
         )
@@ -240,10 +245,8 @@ class Host:
         is_missing = earlier.epsilon > 0 and ledger.read_statistics_epsilon() is None
         if self._batch_sum and (status := earlier.release):
             state = self._batch_sum.contributor.read_saved_state()
-            sums = status.sums + status.awaits_scores
-            is_missing |= len(state.totals) < sums
-            has_masked = state.open is not None or state.totals_at_answer >= sums
-            is_missing |= bool(status.open_sum) and not has_masked
+            # Only a forgotten mask does harm. The members still have the totals.
+            is_missing |= status.masked_round > state.answered + 1
         if is_missing:
             raise ledger.hold_for_unknown_release()
 
@@ -361,6 +364,7 @@ class Host:
             list_members = self._batch_sum.summand.list_members
             step.completed_sums = {total.roster: list_members(total) for total in state.totals}
             step.open_sum = state.open.roster.names if state.open else ()
+            step.masked_round = state.answered + 1
         self._step = step
         return self.flush()
 

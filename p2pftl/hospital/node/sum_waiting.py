@@ -24,8 +24,9 @@ MIN_RESTART_SECONDS = 45.0  # for a site that has declined to start its node aga
 CLOSE_ROSTER = "p2pftl federate --update FILE --close-roster"
 
 WaitReason = Literal[
-    "unconfirmed", "absent", "sealed", "busy", "unsealed", "outdated", "empty", "link", "declined"
-]
+    "unconfirmed", "absent", "sealed", "busy", "unsealed", "outdated", "empty", "link", "declined",
+    "lost",
+]  # fmt: skip
 REASON_TEXTS: dict[WaitReason, str] = {
     "unconfirmed": "its card is not confirmed here",
     "absent": "absent",
@@ -36,6 +37,7 @@ REASON_TEXTS: dict[WaitReason, str] = {
     "empty": "has no new patients to release",
     "link": "absent, and the topology needs it to pass messages on",
     "declined": "has declined and is absent",
+    "lost": "has lost a release in a restore, and can add no other",
 }
 
 
@@ -70,8 +72,9 @@ class SecureSumWaitStatus(StrictModel):
 
     @property
     def loses_scores(self) -> bool:
-        """Whether the sum of the test scores needs a site that has left the experiment."""
+        """Whether the sum of the test scores needs a site that can no longer take part."""
         needs_leaver = self.missing_sites > 0 or "declined" in self.awaited.values()
+        needs_leaver |= self.is_open and "lost" in self.awaited.values()
         may_go_on_elsewhere = self.is_cut_off and bool({*self.awaited.values()} - {"declined"})
         return self.is_for_scores and needs_leaver and not may_go_on_elsewhere
 
@@ -96,7 +99,9 @@ class SecureSumWaitStatus(StrictModel):
             yield "The sealed files are not those that the node has read", "Restart the node.", ""
         names = format_awaited_sites(others)
         subject = "The next sum" if self.follows_sum else "The sum"
-        if self.loses_scores:
+        if "lost" in others.values():
+            yield f"{subject} waits for {names}", *self._advise_on_lost_release()
+        elif self.loses_scores:
             advice = "Unless its node returns soon, the experiment ends without a public AUROC."
             yield "The sum of the test scores needs the noise of a site that has left", advice, ""
         elif "declined" in others.values():
@@ -138,6 +143,16 @@ class SecureSumWaitStatus(StrictModel):
             )
             yield f"{subject} waits for {names}", advice, CLOSE_ROSTER
 
+    def _advise_on_lost_release(self) -> tuple[str, str]:
+        if self.loses_scores:
+            return "The experiment ends without a public AUROC.", ""
+        if self.missing_sites:
+            return "Too few sites are left, so a further sum needs a new experiment.", ""
+        if self.is_open:
+            advice = "The organiser can remove it, which abandons the open sum and its budget:"
+            return advice, "p2pftl federate --update FILE --remove SITE"
+        return "The organiser can go on without it:", CLOSE_ROSTER
+
     def format_lines(self, own: str) -> list[str]:
         """Format the advice on a waiting aggregation as lines for the terminal."""
         rows = self.list_advice(own)
@@ -175,9 +190,10 @@ def get_secure_sum_wait_status(presence: PresenceTracker) -> SecureSumWaitStatus
                 awaited[card.site] = "sealed"
     is_for_scores = any(release.awaits_scores for release in releases.values())
     sites = {card.site for card in cards}
+    members = presence.board.members.listed.cards
     if is_for_scores:  # any running twin can add noise
-        members = presence.board.members.listed.cards
         sites |= {card.site for card in members if running & card.seats.keys()}
+    sites -= {card.site for card in members if _explain_site(presence, card) == "lost"}
     missing_sites = 0 if roster else max(0, outline.secure_sum - len(sites))
     is_idle = is_spreading or (has_sum and not (roster or has_patients))
     board = presence.board
@@ -247,6 +263,8 @@ def _explain_site(presence: PresenceTracker, card: SiteCard) -> WaitReason | Non
         if twin.state == "training" and twin.round < own_round:  # the others have tried without it
             return "busy"
         cohorts.add(twin.release.cohort)
+    if "lost" in cohorts:
+        return "lost"
     if "unsealed" in cohorts:
         return "unsealed"
     if "outdated" in cohorts:

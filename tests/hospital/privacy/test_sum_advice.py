@@ -93,3 +93,28 @@ def test_too_few_sites_for_aggregation_are_reported_even_without_new_patients(
     tmp_path: Path,
 ) -> None:
     assert "Too few sites" in read_advice(tmp_path, [EMPTY] * 4, declined=("south", "west"))
+
+
+@pytest.mark.parametrize(
+    ("declined", "open_sum", "awaits_scores", "way_out"),
+    [
+        ((), (), False, "--close-roster"),
+        ((), (), True, "--close-roster"),
+        ((), NAMES, False, "--remove"),
+        ((), NAMES, True, "without a public AUROC"),
+        (("east",), (), False, "new experiment"),
+    ],
+)
+def test_sum_that_needs_site_with_lost_release_names_it_and_the_way_out(
+    tmp_path: Path,
+    declined: tuple[str, ...],
+    open_sum: tuple[str, ...],
+    awaits_scores: bool,
+    way_out: str,
+) -> None:
+    ready = StatisticsSharingStatus(cohort="ready", open_sum=open_sum, awaits_scores=awaits_scores)
+    releases = [ready, ready, ready, StatisticsSharingStatus(cohort="lost")]
+    twins = [TwinStatus(state="idle", release=one) for one in releases]
+    advice = read_advice(tmp_path, twins, declined=declined)
+    assert "west (has lost" in advice
+    assert way_out in advice

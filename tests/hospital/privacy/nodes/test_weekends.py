@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import time
 from collections.abc import Iterator, Sequence
@@ -14,6 +15,8 @@ import pytest
 
 from examples.hospital.sites import Federation
 from p2pftl.core import codes, events
+from p2pftl.hospital.ledger.ledger_file import make_ledger_backup_folder
+from p2pftl.hospital.membership.site import open_site
 from p2pftl.learning.networks.model_file import read_model_file
 from tests.support.hospital.federations import join_and_seal, make_private
 from tests.support.hospital.nodes import (
@@ -215,3 +218,29 @@ def test_removing_site_during_secure_aggregation_aborts_without_resending_data(
     others[0].run("federate", "--update", federation.file, "--remove=west")
     assert [site.wait_for_exit() for site in others] == [3] * 3
     assert [len(list(site.list_seen("masked"))) for site in others] == [1] * 3
+
+
+@pytest.mark.parametrize("knows_release", [True, False], ids=["lacks total", "lacks release"])
+def test_machine_lost_between_the_sums_of_three_sites_does_not_block_the_end(
+    knows_release: bool, four_sites: list[PrivateSite], tmp_path: Path
+) -> None:
+    federation = create_federation(tmp_path, sites=NAMES[:3], evaluate=True)
+    north, south, east, _ = four_sites
+    join_and_seal(east.home, federation.file, federation.fingerprint)
+    seal_and_start([north, south], federation)
+    if knows_release:
+        cut_power(east, federation, "booked")
+    east.run("site", "backup", "backup")
+    cut_power(east, federation, "total")
+    if knows_release:
+        cut_power(east, federation, "roll call")  # its status now shows the total
+    paid = east.count_booked()
+    shutil.rmtree(make_ledger_backup_folder(open_site(east.folder)))
+    shutil.rmtree(east.folder)
+    (east.home / "backup").rename(east.folder)
+    east.run("site", "confirm-restore", "--yes", *([] if knows_release else ["--released=lung"]))
+    east.start(federation)
+    assert [site.wait_for_exit() for site in (north, south, east)] == [0, 0, 0]
+    assert bool(north.list_events(events.ScoresSummed)) == knows_release
+    assert len(get_shared_heads([north, south, east])) == 1
+    assert east.count_booked() == paid
