@@ -11,11 +11,12 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import nibabel
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 from pydicom.dataset import Dataset
 
@@ -39,6 +40,7 @@ from p2pftl.hospital.privacy.twin_ledger import PrivacyCharge, TrainingPatients,
 from p2pftl.hospital.received import list_received_studies, use_received_studies
 from p2pftl.hospital.site_alerts import list_alerts
 from p2pftl.hospital.site_plan import load_site_scenario
+from tests.support.dirty_cohorts import BLANK, Scan, make_scans
 from tests.support.hospital.label_tables import write_table
 from tests.support.hospital.pacs_studies import TWIN, make_series, open_bench
 from tests.support.hospital.site_link import read_keys, run_cycle
@@ -53,6 +55,10 @@ PRIVATE_SCENARIO = {
     "topology": {"use": "complete", "twins": 2},
     "data": {"use": "dicom", "path": None, "size": 16, "classes": ["a", "b"]},
 }
+RECEIVED_FAULTS = (
+    "two labels", "long study", "own copy", "foreign copies", "label spelling", "unknown label",
+    "no label", "no id", "no study", "foreign study", "institutions",
+)  # fmt: skip
 # The series of one more patient, as (study, label). The others have the studies 0 to 5.
 EXTRA_SERIES = {
     "long study": [(study, "a") for study in range(10, 17)],
@@ -294,3 +300,53 @@ def test_continuous_batch_waits_until_shared_accession_number_names_its_patient(
         assert any("accession" in one.title for one in list_alerts(site, None, 0)["intake"])
         write_table(bench, table, "AccessionNumber,PatientID,label\nA1,P0,healthy\n")
         assert run_cycle(link) == {own.pseudonymize_uid(make_series("P0")[0].SeriesInstanceUID)}
+
+
+def release_received_scans(folder: Path, scans: Sequence[Scan], column: str) -> np.ndarray:
+    """Send scans and their label table through the intake, and return the noiseless release."""
+    twins = {TWIN: {"scanner": {"station": "SYNTH"}, "max_samples": 8}}
+    config = {"name": "a", "via": ["b"], "pacs": {"callers": ["PACS"]}, "twins": twins}
+    site = create_site(folder, config)
+    scenario = load_site_scenario(PRIVATE_SCENARIO, folder / "private.yaml")
+    scenario = use_received_studies(scenario, site, TWIN)
+    scenario = replace(scenario, data=replace(scenario.data, test=1e-12, validation=0.0))
+    source: Any = scenario.data.source
+    table = folder / "labels.csv"
+    labels: dict[str, str] = {}
+    with open_bench(folder, source, key=site.secret, labels=table) as bench:
+        for scan in scans:
+            images = make_series(
+                scan.name,
+                scan.pixels - BLANK,
+                PatientID=scan.patient,
+                AccessionNumber=scan.study,
+                InstitutionName=scan.institution,
+            )
+            bench.receive(images[:2])
+            labels.setdefault(images[0].get(column), scan.label)
+        bench.work()
+        lines = "".join(f"{key},{label}\n" for key, label in labels.items() if key)
+        write_table(bench, table, f"{column},label\n{lines}")
+    studies = list_received_studies(scenario, site, TWIN, keep=False)
+    return compute_release(studies.catalogue, studies.shard.train)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("column", ["AccessionNumber", "StudyInstanceUID", "PatientID"])
+def test_one_person_changes_release_of_dirty_received_studies_by_at_most_one(
+    tmp_path_factory: pytest.TempPathFactory, column: str
+) -> None:
+    others = [make_scans(person)[0] for person in range(1, 5)]
+    without = release_received_scans(tmp_path_factory.mktemp("site"), others, column)
+    assert np.linalg.norm(without) > 1.4
+
+    @settings(max_examples=5, database=None, phases=[Phase.explicit, Phase.generate])
+    @example(["foreign copies", "foreign study"])
+    @example(["two labels", "institutions", "no id", "unknown label"])
+    @given(st.lists(st.sampled_from(RECEIVED_FAULTS), min_size=1, max_size=3, unique=True))
+    def check(faults: list[str]) -> None:
+        scans = others + make_scans(5, faults)
+        release = release_received_scans(tmp_path_factory.mktemp("site"), scans, column)
+        assert 0 < np.linalg.norm(release - without) <= SENSITIVITY
+
+    check()
