@@ -475,6 +475,7 @@ def test_run_folder_docs_list_every_summary_key_and_output_file(
         "source/",
         "no_transfer/",
         "privacy/",
+        "local-checks/",
         "audit.json",
         "cases.html",
         "sinks/",

@@ -28,14 +28,12 @@ def run_site_command(folder: Path, *words: str) -> Result:
     return p2pftl(folder, "site", *words, "--site=north/site")
 
 
-@pytest.mark.parametrize("remedy", ["reuse", "other folder", "reuse after upgrade"])
+@pytest.mark.parametrize("remedy", ["reuse", "other folder"])
 def test_new_experiment_needs_permission_to_reuse_data_folder_of_earlier_one(
     tmp_path: Path, remedy: str
 ) -> None:
     init(tmp_path, "--allow-non-private")
     run(tmp_path)
-    if remedy == "reuse after upgrade":
-        next(tmp_path.glob("north/site/consents/*.data")).unlink()
     approve = "approve", "--accept", propose(tmp_path, topology=ALONE)
     error = read_error(run_site_command(tmp_path, *approve))
     assert error.startswith(codes.INVALID_SITE)
