@@ -20,6 +20,7 @@ from p2pftl.hospital.data_locations import check_data_locations
 from p2pftl.hospital.ledger.ledger_file import open_transaction
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal
 from p2pftl.hospital.membership.site import Site
+from p2pftl.hospital.pacs.expiry import mark_as_used
 from p2pftl.hospital.pacs.pull_problems import describe_pull_problems
 from p2pftl.hospital.pacs.training_data import (
     check_accessions_are_unique,
@@ -168,13 +169,15 @@ def _list_received_cohort(
     scenario = use_received_studies(scenario, site, name)
     with closing(site.open_store()) as store:
         needs_ids = needs_patient_ids(site, name, scenario)
-        series = select_series(
-            store,
-            name,
-            by_mask=scenario.data.source.has_masks,
-            needs_patient_ids=needs_ids,
-            is_private=True,
-        )
+        with store.transaction():  # a running node must not let these series expire meanwhile
+            series = select_series(
+                store,
+                name,
+                by_mask=scenario.data.source.has_masks,
+                needs_patient_ids=needs_ids,
+                is_private=True,
+            )
+            mark_as_used(store, (one.key for one in series))
         if purpose == "seal":
             check_accessions_are_unique(store, name)
         sql = "SELECT study FROM cohort WHERE twin = ? AND state != 'unselected'"

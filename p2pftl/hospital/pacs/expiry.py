@@ -10,7 +10,7 @@ a withdrawal still finds it. The series can be sent or pulled again.
 from __future__ import annotations
 
 import re
-from collections.abc import Set
+from collections.abc import Iterable, Set
 from pathlib import Path
 
 from p2pftl.hospital.pacs.answer_records import UNANSWERED
@@ -61,6 +61,12 @@ def expire_unused_images(store: StudyStore, used: Set[str], now: float, keep_s: 
     return len(due)
 
 
+def mark_as_used(store: StudyStore, keys: Iterable[str]) -> None:
+    """Keep these series for at least one full period from now."""
+    for key in keys:
+        store.query("REPLACE INTO uses SELECT key, NULL FROM series WHERE key = ?", key)
+
+
 def _select_keys(store: StudyStore, sql: str, *values: object) -> set[str]:
     return {row[0] for row in store.query(sql, *values)}
 
@@ -69,8 +75,7 @@ def _record_uses(store: StudyStore, used: Set[str], now: float) -> None:
     """Note which uses have begun or ended. An unchanged index wakes no twin."""
     store.query("INSERT OR IGNORE INTO uses SELECT series, NULL FROM selections WHERE part != ''")
     before = _select_keys(store, "SELECT series FROM uses WHERE ended IS NULL")
-    for key in used - before:
-        store.query("REPLACE INTO uses SELECT key, NULL FROM series WHERE key = ?", key)
+    mark_as_used(store, used - before)
     for key in before - used:
         store.query("UPDATE uses SET ended = ? WHERE series = ?", now, key)
 

@@ -14,8 +14,9 @@ from pydicom.dataset import Dataset
 
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.hospital import retention
-from p2pftl.hospital.consortium.experiments import select_experiment
+from p2pftl.hospital.consortium.experiments import find_experiment, select_experiment
 from p2pftl.hospital.consortium.restore import end_hold
+from p2pftl.hospital.consortium.sealing import list_cohorts
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal
 from p2pftl.hospital.membership.site import Site, open_site
 from p2pftl.hospital.pacs import expiry
@@ -139,6 +140,20 @@ def test_former_cohort_and_its_cache_expire_a_full_period_after_its_last_use(
         store.query("DELETE FROM labels")
     assert [*map(hospital.count_after, (31, 40, 42))] == [6, 6, 0]
     assert not list_files(store.site / "cache/decoded")
+
+
+def seal_first_of_two_studies(hospital: Hospital) -> None:
+    hospital.receive(0, is_labelled=True)
+    (sealed,) = select_series(hospital.bench.store, TWIN, by_mask=False)
+    seal = Seal(digests={TWIN: frozenset({sealed.digest})}, is_continuous=False)
+    DecisionStore(hospital.site.folder, hospital.site.experiment).record_cohort_seal(seal)
+    hospital.receive(1, is_labelled=True)
+
+
+def test_study_that_a_seal_has_listed_stays_for_a_full_period(hospital: Hospital) -> None:
+    seal_first_of_two_studies(hospital)
+    list_cohorts(find_experiment(hospital.site, None), "seal")
+    assert [*map(hospital.count_after, (11, 20, 22))] == [12, 12, 6]
 
 
 def test_cohort_of_other_open_experiment_stays(hospital: Hospital) -> None:
