@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -25,6 +26,8 @@ from p2pftl.hospital.pacs.store import NoticeCallback
 from p2pftl.hospital.pacs.training_data import select_series
 from p2pftl.hospital.privacy.sealed_cohort import get_sealed_data_hashes
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+
+logger = logging.getLogger(__name__)
 
 STOP_SECONDS = 10.0
 _IN_PROGRESS = """
@@ -86,7 +89,8 @@ def _try_to_expire(site: Site) -> str:
     """Expire images, and return the problem or "". The node goes on, and raises an alert."""
     problem = ""
     try:
-        expire_images(site, time.time())
+        if count := expire_images(site, time.time()):
+            logger.info("the images of %d unused series have expired", count)
     except P2pftlError as error:
         problem = str(error)
     except OSError as error:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.site import Site, SiteTwin
 from p2pftl.hospital.monitor.watch_pages import format_local_time
 from p2pftl.hospital.node.view import NetworkView
@@ -34,6 +35,9 @@ WEEK_S = 7 * SECONDS_PER_DAY
 SAMPLED_SERIES = 50
 _OVERDUE = f"""SELECT 1 FROM cohort JOIN serving USING (twin)
 WHERE experiment = this_experiment() AND arrived < ? AND {UNANSWERED} LIMIT 1"""
+_UNSEALED = """SELECT twin, arrived, acquired FROM labelled
+WHERE state = 'complete' AND label IS NOT NULL AND arrived < ?
+AND key NOT IN (SELECT series FROM uses)"""
 _LOST_OBJECTS = (
     "disk_full", "backlog", "too_large", "broken", "unreadable", "no_decoder", "unrouted",
     "ambiguous", "caller", "tls",
@@ -106,7 +110,7 @@ def _list_store_alerts(
         title = "Series have waited over an hour for the model"
         answers.append(OperatorAlert("warn", title, "If this lasts, the log says why."))
     return {
-        "disk": [*_list_expiry_alerts(store, settings)],
+        "disk": [*_list_expiry_alerts(store, settings), *_list_unsealed_alerts(site, store, now)],
         "intake": [
             *_list_intake_alerts(store, settings, now),
             *_list_accession_alerts(store, twins),
@@ -158,7 +162,24 @@ def _list_expiry_alerts(store: StudyStore, settings: PacsSettings) -> Iterator[O
             f"They expire from {when}. To keep them, restore their labels, seal or reuse them, or"
             " raise pacs.unused_days."
         )
-        yield OperatorAlert("warn", f"Series that have left all cohorts: {count:,}", advice)
+        yield OperatorAlert("warn", f"Series that no cohort uses any longer: {count:,}", advice)
+
+
+def _list_unsealed_alerts(site: Site, store: StudyStore, now: float) -> Iterator[OperatorAlert]:
+    """Yield an alert when series that a further seal could use have half their time left."""
+    assert site.config.pacs is not None
+    keep_s = site.config.pacs.expiry_days * SECONDS_PER_DAY
+    rows = store.query(_UNSEALED, now - keep_s / 2)
+    learners = {name for name, twin in site.config.twins.items() if twin.learns_from_scanner}
+    times = [
+        arrived
+        for twin, arrived, acquired in rows
+        if twin in learners and not store.get_scanner_status(twin).was_quarantined(acquired)
+    ]
+    if times and any(one.terms.outline.new_studies for one in list_consents(site)[-1:]):
+        title = f"Labelled series that are not sealed: {len(times):,}"
+        advice = f"They expire from {format_local_time(min(times) + keep_s)}. To keep them, run:"
+        yield OperatorAlert("warn", title, advice, "p2pftl site seal")
 
 
 def _list_intake_alerts(

@@ -28,6 +28,7 @@ from p2pftl.hospital.pacs.training_data import (
     select_series,
 )
 from p2pftl.hospital.pacs.watch.history import read_labelled_answers
+from p2pftl.hospital.site_alerts import list_alerts
 from tests.support.hospital.nodes import find_free_port, p2pftl, read_fingerprint
 from tests.support.hospital.pacs_studies import (
     ANSWERS,
@@ -48,6 +49,7 @@ DAY = 86_400
 SCENARIO = """
 name: lung
 rounds: 1
+live: {new_studies: 1}
 method: gossip_lda
 topology: {use: complete, twins: 1}
 data: {use: dicom, classes: [healthy, Lung nodule], size: 16}
@@ -154,6 +156,16 @@ def test_study_that_a_seal_has_listed_stays_for_a_full_period(hospital: Hospital
     seal_first_of_two_studies(hospital)
     list_cohorts(find_experiment(hospital.site, None), "seal")
     assert [*map(hospital.count_after, (11, 20, 22))] == [12, 12, 6]
+
+
+def test_labelled_study_raises_an_alert_before_it_expires_unsealed(hospital: Hospital) -> None:
+    seal_first_of_two_studies(hospital)
+    commands = []
+    for days in (4, 6, 11):
+        hospital.count_after(days)
+        alerts = list_alerts(hospital.site, None, time.time() + days * DAY)["disk"]
+        commands.append([alert.command for alert in alerts if alert.command])
+    assert commands == [[], ["p2pftl site seal"], []]
 
 
 def test_cohort_of_other_open_experiment_stays(hospital: Hospital) -> None:
