@@ -27,6 +27,7 @@ from p2pftl.hospital.pacs.watch.windows import (
 
 # Deleting the contradicting labels must not lift a stop, but a few withdrawals must not prevent it.
 RELABELLED_SHARE = 0.9
+MIN_SHARE_OF_FAILURE = 0.25  # of the answers in a failing window, to stop an earlier model too
 
 
 class AnswerWatch:
@@ -71,6 +72,12 @@ class AnswerWatch:
         since = max((stop["stopped"] for stop in stops), default=-math.inf)
         window = find_failing_window([one for one in answers if one.created > since])
         if serving and window and not beats_chance([a for a in window if a.model == serving]):
+            # A rollback must not return to a model that gave many of these answers.
+            stopped = {stop["hash"] for stop in stops}
+            for model in sorted({one.model for one in window} - stopped - {serving}):
+                own = [one for one in window if one.model == model]
+                if len(own) >= MIN_SHARE_OF_FAILURE * len(window) and not beats_chance(own):
+                    self._stop(model, window, now)
             self._stop(serving, window, now)
 
     def _stop(self, model: str, window: Sequence[LabelledAnswer], now: float) -> None:

@@ -193,6 +193,18 @@ def test_models_that_replace_each_other_quickly_are_judged_together(
     assert label(logged_store, range(60), agrees=False) == ("", False)
 
 
+def test_earlier_model_that_shares_a_failure_is_stopped_and_lifted_with_its_successor(
+    logged_store: LoggedStore, model: Trained
+) -> None:
+    store = logged_store.store
+    send(store, "earlier", range(14))
+    send(store, model.hash, range(14, 20))
+    assert label(logged_store, range(20), agrees=False) == ("", False)
+    assert is_at_chance(store, TWIN, "earlier")
+    assert label(logged_store, range(20), agrees=True)[0] == model.hash
+    assert not is_at_chance(store, TWIN, "earlier")
+
+
 def test_labels_of_another_experiment_do_not_judge_answers(logged_store: LoggedStore) -> None:
     send(logged_store.store, "model", [0])
     with closing(StudyStore(logged_store.store.site, b"secret", "next")) as other:
