@@ -151,8 +151,12 @@ def _list_obstacles(experiment: SiteExperiment) -> Iterator[tuple[str, str]]:
             yield f"a pull for {terms.name} has not finished", fix
     with open_transaction(site, verify=True) as ledger:
         has_released = terms.experiment_key in read_release_costs(ledger)
+        has_lost_release = terms.experiment_key in ledger.read_decisions("lost release")
     # A restore can lose the seal, without which the twins have no data for their own heads.
     is_sealed = DecisionStore(site.folder, terms.experiment_key).read_cohort_seal() is not None
+    if has_lost_release and is_sealed:
+        problem = f"a restore has lost a release for {terms.name}, so this site can add no other"
+        yield problem, "further patients need a new experiment"
     if has_released and is_sealed and not terms.outline.new_studies:
         fix = "further patients need a new experiment"
         yield f"this site has already released its one batch for {terms.name}", fix
