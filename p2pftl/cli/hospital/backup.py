@@ -32,9 +32,12 @@ def backup(
     from p2pftl.hospital.backup import write_backup
     from p2pftl.hospital.membership.site import open_site
 
-    write_backup(open_site(folder), target)
+    site = open_site(folder)
+    write_backup(site, target)
     print_text(f"wrote {target}; protect it, as it holds private keys and pseudonymised data")
     print_text("keep separately: the federation file, and your own files that site.yaml names")
+    if site.config.pacs and site.config.pacs.labels:
+        print_text(f"note {site.config.pacs.labels} names patients, so it is not in the backup")
     print_text("to restore: copy it to the site folder's place; then p2pftl site confirm-restore")
     return 0
 

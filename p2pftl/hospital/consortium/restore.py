@@ -62,7 +62,7 @@ def enter_lost_release(experiment: SiteExperiment) -> Iterator[str]:
             shard = replace(shard, train=shard.train + shard.test)
         patients = TrainingPatients.from_shard(cohort.catalogue, shard)
         count = TwinLedger(site, charge, patients, name).record_lost_release()
-        yield f"{name}: {format_count(count, 'patient')} now charged once for {terms.name}"
+        yield f"{name}: {format_count(count, 'patient')} of its present cohort charged once"
         if charge.is_batched:
             yield f"{name} gets the totals from the members, and adds no batch to {terms.name}"
 
