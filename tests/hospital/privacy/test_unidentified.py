@@ -10,7 +10,7 @@ import pytest
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.hospital.admission import validate_and_ask_consent
 from p2pftl.hospital.membership.site import open_site
-from p2pftl.hospital.site_page import format_overview
+from p2pftl.hospital.site_page import format_alerts
 from p2pftl.hospital.site_plan import read_site_data
 from tests.support.hospital.federations import make_private
 from tests.support.hospital.label_tables import write_table
@@ -60,5 +60,5 @@ def test_scans_without_patient_id_are_excluded_under_dp_unless_declared_distinct
     catalogue = read_site_data(admission.file, site, admission.folder)[TWIN].catalogue
 
     assert len({sample.patient for sample in catalogue.samples}) == (11 if is_declared else 8)
-    messages = [*catalogue.notes, *format_overview(site)]
+    messages = [*catalogue.notes, *format_alerts(site)]
     assert any("one_study_per_patient" in line for line in messages) != is_declared
