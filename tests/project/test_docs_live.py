@@ -195,7 +195,8 @@ def test_pacs_setup_guide_runs_end_to_end(tmp_path: Path) -> None:
             (north / "l.csv").write_text("\n".join(["StudyInstanceUID,label", *rows]))
             wait_until(lambda n=cycle: count("models WHERE score IS NOT NULL") >= n, "a model")
         wait_until(lambda: len(pacs.list_series(studies[-1].uid)) == 3, "an answer")
-    hashes = [line.split()[1] for line in reader.run("north", "site models").splitlines()[1:]]
+    lines = reader.run("north", "site models").splitlines()
+    hashes = [line.split()[1] for line in lines if line.split()[:1] == ["ct-01"]]
     newest = locate_model(next(north.glob("site/pacs/models/*")), "ct-01", hashes[-1])
     assert read_required_model_card(newest)["familiar"]  # or no report would flag unusual input
     for hash in hashes[:2]:
