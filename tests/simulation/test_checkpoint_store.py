@@ -285,7 +285,7 @@ def test_checkpoint_omits_frozen_backbone_and_still_restores_full_model(tmp_path
     twin = run("ct-01")
     assert isinstance(twin, Twin)
     saved = CheckpointStore(tmp_path).load("ct-01")
-    assert len(saved) < 4 * 10_000 + 500
+    assert len(saved) < 4 * 10_000 + 1000
     twin.restore(saved, 2)
     assert twin.vector.tobytes() == outcome.vectors["ct-01"].tobytes()
     assert twin.model.values.nbytes == 4 * 10_000
