@@ -82,6 +82,7 @@ app = typer.Typer(
 
 
 def run(
+    context: typer.Context,
     file: Annotated[
         Path,
         argument(
@@ -193,6 +194,10 @@ def run(
         file, out, seed = _find_run_to_resume(file, out, seed)
     else:
         resume = False
+    if executor is Executor.ray and (live or address in (None, "local")):
+        from p2pftl.simulation.ray.forking.control import warm_up_fork_server
+
+        context.with_resource(warm_up_fork_server())
     scenario = _load_scenario(file, settings, method, variant, seed, can_stop=not live)
     from p2pftl.experiments.runner import run as runner
     from p2pftl.reporting.report.terminal.live import choose_display

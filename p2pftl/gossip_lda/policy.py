@@ -109,6 +109,11 @@ class LdaHead(ParameterExtension):
 
     prefix = "lda."
     uses_embeddings = has_closed_form_head = True
+    lazy_imports: ClassVar[tuple[str, ...]] = (
+        "scipy.linalg",
+        "scipy.special",
+        "p2pftl.gossip_lda.learner",
+    )
 
     @property
     def disclosure(self) -> str:  # type: ignore[override]

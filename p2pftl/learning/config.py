@@ -20,6 +20,7 @@ from p2pftl.core.plugins.requirements import Component, Conflict, Requires
 from p2pftl.core.utils.cache_folder import get_cache_folder
 from p2pftl.data.columns import Covariate
 
+TORCHVISION_BACKBONES = ("squeezenet1_1", "mobilenet_v3_small", "resnet18")
 Backbone = Literal[
     "compact", "squeezenet1_1", "squeezenet1_1_linear", "mobilenet_v3_small", "resnet18"
 ]
@@ -105,6 +106,11 @@ class ModelSpec:
             problem = f"the covariates add more than {MAX_COVARIATE_INPUTS} inputs to the head"
             fix = "use fewer covariates, or merge categories"
             raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=fix)
+
+    @property
+    def lazy_imports(self) -> tuple[str, ...]:
+        """The libraries that building the network will import."""
+        return ("torchvision",) if self.base_architecture in TORCHVISION_BACKBONES else ()
 
     @property
     def covariate_width(self) -> int:
@@ -245,6 +251,20 @@ class PretrainedSpec(ModelSpec):
     def __post_init__(self) -> None:
         super().__post_init__()
         _check_normalisation(self.mean, self.std)
+
+    @property
+    def library(self) -> str:
+        """The library that builds the backbone, once `pin_model` has read its configuration."""
+        if self.is_torchvision:
+            return "torchvision"
+        return "timm" if "pretrained_cfg" in json.loads(self.architecture) else "transformers"
+
+    @property
+    def lazy_imports(self) -> tuple[str, ...]:
+        network = "p2pftl.learning.networks.pretrained.network"
+        if self.library == "transformers":  # its top level imports almost nothing
+            return network, "transformers.modeling_utils"
+        return network, self.library
 
     @property
     def is_torchvision(self) -> bool:

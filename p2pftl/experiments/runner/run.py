@@ -45,6 +45,7 @@ from p2pftl.reporting.results.finished_run import NO_TRANSFER_FOLDER
 from p2pftl.reporting.results.profiles import write_profiles
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
+from p2pftl.scenario.actor_modules import list_actor_modules
 from p2pftl.scenario.federation import Federation, build_federation, profile_twins
 from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.pretraining import (
@@ -60,6 +61,7 @@ from p2pftl.simulation.interfaces import Executor
 from p2pftl.simulation.interruptible import InterruptibleExecutor
 from p2pftl.simulation.ray.address import check_address
 from p2pftl.simulation.ray.environment import import_ray_for_loopback
+from p2pftl.simulation.ray.forking.control import warm_up_fork_server
 from p2pftl.simulation.reaper import start_cleanup_process
 
 logger = logging.getLogger(__name__)
@@ -115,9 +117,11 @@ def run_scenario(
     report_if_killed = reaper.register_cleanup_module(
         "p2pftl", "report", str(folder.path.absolute())
     )
+    has_private_cluster = executor == "ray" and address in (None, "local")
     with (
         closing(folder),
         folder.log,
+        warm_up_fork_server(list_actor_modules(scenario)) if has_private_cluster else nullcontext(),
         report_if_killed if report else nullcontext(),
         InterruptHandler(time_limit) as interrupts,
     ):

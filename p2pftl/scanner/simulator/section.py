@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from annotated_types import Interval
 
@@ -46,6 +46,11 @@ class DeviceSection:
     history: Annotated[int, Interval(ge=0, le=10_000)] = 25
     measure: Literal["sampled", "image"] = "sampled"
     quarantine: bool = True
+    lazy_imports: ClassVar[tuple[str, ...]] = (
+        "scipy.interpolate",
+        "p2pftl.scanner.simulator.device",
+        "p2pftl.twin.scanner_link",
+    )
 
     def build_simulation_config(self, scanner: AcquisitionSettings) -> SimulationConfig:
         """Build the simulation settings for a scanner with the given clinical scan settings."""

@@ -62,6 +62,7 @@ class ActorRegistry:
         self.actors: dict[int, ActorRecord] = {}
         self._titles: Counter[str] = Counter()
         self._count = 0
+        self._actor_class = ray.remote(WorkerActor)
 
     def __getitem__(self, number: int) -> ActorRecord:
         return self.actors[number]
@@ -112,10 +113,8 @@ class ActorRegistry:
             }
         self._count += 1
         cores = {machine.id: machine.cores for machine in self.cluster.machines()}
-        actor: Any = (
-            ray.remote(WorkerActor)
-            .options(**options)
-            .remote(names, round(cores.get(placement.machine, 0.0)))
+        actor: Any = self._actor_class.options(**options).remote(
+            names, round(cores.get(placement.machine, 0.0))
         )
         self.actors[self._count] = ActorRecord(
             actor, tuple(names), placement, actor.get_location.remote(), deaths

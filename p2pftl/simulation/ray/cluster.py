@@ -19,6 +19,7 @@ from p2pftl.core.utils.resources import count_usable_cores
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray.environment import (
     LOOPBACK_ONLY,
+    NO_SPARE_WORKERS,
     RAY_ENVIRONMENT,
     TOKEN_FILE,
     create_private_folder,
@@ -26,8 +27,11 @@ from p2pftl.simulation.ray.environment import (
     find_token_command,
     set_environment,
 )
+from p2pftl.simulation.ray.forking.control import NO_FORKS, ForkServer, take_fork_server
 from p2pftl.simulation.ray.placement import Machine
 from p2pftl.simulation.reaper import start_cleanup_process
+
+logger = logging.getLogger(__name__)
 
 DASHBOARD_COMMAND = "/ray/dashboard/dashboard.py"  # part of its command line
 # Folders of all clusters that this process has started. Ray writes its log into the first one, and
@@ -51,6 +55,7 @@ class RayCluster:
         address: address of an existing cluster; None starts a private one on this machine
         namespace: Ray's namespace for the names of the actors
         dashboard: URL of Ray's dashboard and how to log in, "" if there is none
+        fork_server: forks the actors of a private cluster; None if they start as new processes
     """
 
     def __init__(self, address: str | None, namespace: str) -> None:
@@ -58,6 +63,7 @@ class RayCluster:
         self.namespace = namespace
         self.folder: Path | None = None
         self.dashboard = ""
+        self.fork_server: ForkServer | None = None
         start_cleanup_process()  # first, so that it is not listed and killed as part of the cluster
         self._other_processes = processes.find_descendants()
         self._processes: list[psutil.Process] = []
@@ -80,11 +86,11 @@ class RayCluster:
             "configure_logging": False,
         }
         with self._stop_on_error():
-            self.dashboard = (
-                self._start(options)
-                if self.address is None
-                else _init_ray(address=self.address, **options)
-            )
+            if self.address is None:
+                self.dashboard = self._start(options)
+            else:
+                logger.info("on an existing cluster, %s", NO_FORKS)
+                self.dashboard = _init_ray(address=self.address, **options)
 
     @contextlib.contextmanager
     def _stop_on_error(self) -> Iterator[None]:
@@ -136,6 +142,8 @@ class RayCluster:
                 ray.shutdown()
         finally:
             self._note_processes()
+            if self.fork_server:
+                self.fork_server.stop()
             processes.kill_processes(self._processes)
             for folder in _used_folders:
                 processes.remove_folder(folder)
@@ -147,6 +155,11 @@ class RayCluster:
         self.folder = create_private_folder()
         _used_folders.append(self.folder)
         variables = LOOPBACK_ONLY | ensure_ray_auth_token(self.folder)
+        self.fork_server = take_fork_server()
+        if self.fork_server:
+            logger.info("the actors are forked from one process")
+            options = options | {"runtime_env": {"py_executable": self.fork_server.command}}
+            variables |= NO_SPARE_WORKERS
         with set_environment(TMPDIR=str(self.folder), RAY_TMPDIR=str(self.folder), **variables):
             dashboard = _init_ray(
                 address="local",

@@ -26,6 +26,8 @@ RAY_ENVIRONMENT = {
     # Huge pages, requested at process start, make a training step 10 % faster.
     "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
+# Ray would start a spare worker for each core, which an actor with `py_executable` cannot use.
+NO_SPARE_WORKERS = {"RAY_enable_worker_prestart": "0", "RAY_prestart_worker_first_driver": "0"}
 # Despite its name, this keeps Ray to loopback on every system. Ray reads it when it is imported.
 LOOPBACK_ONLY = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
 

@@ -56,7 +56,7 @@ def build_library_backbone(spec: PretrainedSpec, weights: Weights) -> Backbone:
         return _build_torchvision(spec, weights)
     require_extra("pretrained", spec.backbone, code=codes.USER_CODE_NOT_LOADED)
     config = json.loads(spec.architecture)
-    build = _build_timm if "pretrained_cfg" in config else _build_transformers
+    build = _build_timm if spec.library == "timm" else _build_transformers
     return build(spec, config, weights)
 
 

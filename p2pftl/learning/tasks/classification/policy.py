@@ -53,6 +53,7 @@ class Classification(NetworkTask):
     checks_inputs: ClassVar[bool] = True
     max_gradient_norm: ClassVar[float] = math.inf
     unsupported: ClassVar[Mapping[str, str]] = {}
+    lazy_imports: ClassVar[tuple[str, ...]] = ("p2pftl.learning.tasks.classification.task",)
 
     def accepts_metric(self, metric: ImageMetric) -> bool:
         return True

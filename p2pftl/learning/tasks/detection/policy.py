@@ -116,6 +116,10 @@ class Detection(NetworkTask):
         "training.loss": "a detector uses built-in proposal, class and box losses",
         "training.augment": "a detector uses a built-in augmentation that also moves the boxes",
     }
+    lazy_imports: ClassVar[tuple[str, ...]] = (
+        "p2pftl.learning.tasks.detection.learner",
+        "p2pftl.learning.tasks.detection.network",
+    )
 
     @property
     def keys_from_data(self) -> tuple[str, ...]:

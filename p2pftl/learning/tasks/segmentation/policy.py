@@ -116,6 +116,7 @@ class Segmentation(NetworkTask):
     needs_logits: ClassVar[bool] = True
     checks_inputs: ClassVar[bool] = True
     repeats_inputs: ClassVar[bool] = False
+    lazy_imports: ClassVar[tuple[str, ...]] = ("p2pftl.learning.tasks.segmentation.metrics",)
 
     def __post_init__(self) -> None:
         """Fill in the default width, and validate the patch size and context.
