@@ -2,7 +2,7 @@
 
 Processes that take turns do not compete for the CPU caches. On two cores, eight actors training at
 once take 20 % longer than eight taking turns. A slot is a file lock, which the operating system
-releases if the process holding it dies.
+releases if the process holding it dies. A process that frees a slot wakes the next through a pipe.
 """
 
 from __future__ import annotations
@@ -10,13 +10,11 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import time
+import select
 from collections.abc import Iterator
 from pathlib import Path
 
-# Initial and maximum pause between attempts to get a slot, in seconds.
-MIN_POLL_INTERVAL = 0.001
-MAX_POLL_INTERVAL = 0.01
+WAKE_UP_TIMEOUT = 0.5  # seconds; a process that dies frees its slot without waking the next
 
 
 class CpuSlots:
@@ -30,6 +28,9 @@ class CpuSlots:
         self._slots: list[int] = []  # open as long as this process lives
         with contextlib.suppress(OSError):  # not writable, e.g. another user's: no limit
             self._gate = os.open(folder / "turn", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC)
+            with contextlib.suppress(FileExistsError):
+                os.mkfifo(folder / "turn-freed", 0o600)
+            self._freed = os.open(folder / "turn-freed", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
             self._slots = [
                 os.open(folder / f"turn-{slot}", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC)
                 for slot in range(slots)
@@ -41,7 +42,7 @@ class CpuSlots:
         if not self._slots:
             yield
             return
-        fcntl.flock(self._gate, fcntl.LOCK_EX)  # one process polls the slots, the others queue here
+        fcntl.flock(self._gate, fcntl.LOCK_EX)  # one process awaits a slot, the others queue here
         try:
             slot = self._wait_for_slot()
         finally:
@@ -50,13 +51,14 @@ class CpuSlots:
             yield
         finally:
             fcntl.flock(slot, fcntl.LOCK_UN)
+            with contextlib.suppress(BlockingIOError):  # a full pipe wakes the next process too
+                os.write(self._freed, b".")
 
     def _wait_for_slot(self) -> int:
-        pause = MIN_POLL_INTERVAL
         while True:
             for slot in self._slots:
                 with contextlib.suppress(BlockingIOError):
                     fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     return slot
-            time.sleep(pause)
-            pause = min(MAX_POLL_INTERVAL, pause * 1.05)
+            if select.select([self._freed], [], [], WAKE_UP_TIMEOUT)[0]:
+                os.read(self._freed, 1 << 16)
