@@ -107,7 +107,7 @@ def open_hosts(
     import_ray_for_loopback()
     from p2pftl.simulation.ray.cluster import RayCluster
 
-    cluster = RayCluster(None, "p2pftl")
+    cluster = RayCluster(None, "p2pftl", view.show_status)
     try:
         with interrupts.delay_interrupts():
             cluster.connect()

@@ -26,7 +26,7 @@ from p2pftl.core.events import Event
 from p2pftl.reporting.results import event_log
 from p2pftl.simulation import processes
 from tests.support.cli.app import app
-from tests.support.waiting import PATIENCE, RAY_START_ATTEMPTS, RAY_START_FAILURE
+from tests.support.waiting import PATIENCE
 
 E = TypeVar("E", bound=Event)
 ROOT = Path(__file__).parents[2]
@@ -264,13 +264,10 @@ def finished(*arguments: object, out: Path, temporary: Path, **environment: str)
     """A watched run to its end, which must leave no process and no file of ours outside its
     folder.
     """
-    for _ in range(RAY_START_ATTEMPTS):
-        with Watched(*arguments, out=out, temporary=temporary, **environment) as run:
-            code = run.ended()
-            assert run.living() == []
-            assert strays(temporary) == []
-        if RAY_START_FAILURE not in run.said:
-            break
+    with Watched(*arguments, out=out, temporary=temporary, **environment) as run:
+        code = run.ended()
+        assert run.living() == []
+        assert strays(temporary) == []
     return CliResult(code, run.said, "", out, list(run.commands.values()))
 
 

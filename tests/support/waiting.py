@@ -7,9 +7,6 @@ from collections.abc import Callable
 
 PATIENCE = 900.0  # seconds; only a fault makes a test wait so long
 NEVER = 10 * PATIENCE  # seconds, for a time limit that must not be what ends a test's wait
-# Ray gives its agent a fixed 15 s to start: https://github.com/ray-project/ray/issues/65983
-RAY_START_ATTEMPTS = 5
-RAY_START_FAILURE = "Ray did not start"
 
 
 def wait_for(holds: Callable[[], object]) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ import ray
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.resources import count_usable_cores
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray.environment import (
     LOOPBACK_ONLY,
@@ -33,6 +35,11 @@ from p2pftl.simulation.reaper import start_cleanup_process
 
 logger = logging.getLogger(__name__)
 
+# Ray gives its agents a fixed 15 s to start, which a busy machine can miss:
+# https://github.com/ray-project/ray/issues/65983
+START_ATTEMPTS = 5
+AGENT_TIMEOUT_MESSAGE = b"Timed out waiting for file"  # in the raylet's log
+MAX_CAUSE_LENGTH = 200  # characters
 DASHBOARD_COMMAND = "/ray/dashboard/dashboard.py"  # part of its command line
 # Folders of all clusters that this process has started. Ray writes its log into the first one, and
 # creates it again when a later cluster ends.
@@ -54,11 +61,15 @@ class RayCluster:
     Attributes:
         address: address of an existing cluster; None starts a private one on this machine
         namespace: Ray's namespace for the names of the actors
+        notice: shows a line of progress
         dashboard: URL of Ray's dashboard and how to log in, "" if there is none
         fork_server: forks the actors of a private cluster; None if they start as new processes
     """
 
-    def __init__(self, address: str | None, namespace: str) -> None:
+    def __init__(
+        self, address: str | None, namespace: str, notice: Callable[[str], None] = lambda text: None
+    ) -> None:
+        self.notice = notice
         self.address = address
         self.namespace = namespace
         self.folder: Path | None = None
@@ -111,8 +122,8 @@ class RayCluster:
                     f" ray start --address={self.address}",
                 ) from error
             if self.address is None:
-                problem = f"Ray did not start ({type(error).__name__}); is this machine overloaded?"
-                fix = "try again, or use --executor local"
+                problem = f"Ray did not start: {self._describe_start_failure(error)}"
+                fix = "free some cores and try again, or use --executor local"
                 raise UsageError(codes.NO_RAY_CLUSTER, problem, fix=fix) from error
             problem = f"no Ray cluster at {self.address} ({type(error).__name__})"
             raise UsageError(
@@ -161,17 +172,45 @@ class RayCluster:
             options = options | {"runtime_env": {"py_executable": self.fork_server.command}}
             variables |= NO_SPARE_WORKERS
         with set_environment(TMPDIR=str(self.folder), RAY_TMPDIR=str(self.folder), **variables):
-            dashboard = _init_ray(
-                address="local",
-                include_dashboard=True,
-                num_cpus=count_usable_cores(),
-                object_store_memory=_choose_object_store_size(),
-                **options,
-            )
+            dashboard = self._start_with_retries(options)
         # Ray leaves its token readable for everybody
         with contextlib.suppress(OSError, RuntimeError):
             Path(TOKEN_FILE).expanduser().chmod(0o600)
         return dashboard
+
+    def _start_with_retries(self, options: dict[str, object]) -> str:
+        """Start Ray's processes, up to START_ATTEMPTS times, and return the dashboard's URL."""
+        start = partial(
+            _init_ray,
+            address="local",
+            include_dashboard=True,
+            num_cpus=count_usable_cores(),
+            object_store_memory=_choose_object_store_size(),
+            **options,
+        )
+        for attempt in range(2, START_ATTEMPTS + 1):
+            try:
+                return start()
+            except Exception as error:
+                cause = self._describe_start_failure(error)
+                logger.warning("starting Ray failed: %s", cause)
+                self.notice(f"starting Ray, attempt {attempt} of {START_ATTEMPTS}: {cause}")
+            # Other children of this process, such as those that prepare the data, must live on.
+            for process in processes.find_processes_by_command(str(self.folder)):
+                processes.kill_process_tree(process)
+            ray.shutdown()
+        return start()
+
+    def _describe_start_failure(self, error: Exception) -> str:
+        """Name the cause of a failed start. Ray has seen no data yet, so its message is safe."""
+        message = " ".join(str(error).split())[:MAX_CAUSE_LENGTH]
+        cause = f"{type(error).__name__}: {message}"
+        logs = self.folder.glob("ray/session_latest/logs/raylet.*") if self.folder else ()
+        with contextlib.suppress(OSError):
+            if any(AGENT_TIMEOUT_MESSAGE in log.read_bytes() for log in logs):
+                cause = "its agent missed Ray's limit of 15 s"
+        cores = format_count(count_usable_cores(), "core")
+        return f"{cause} (load {os.getloadavg()[0]:.0f} on {cores})"
 
     def _note_processes(self) -> None:
         """Record a private cluster's processes, since some linger after Ray shuts down."""

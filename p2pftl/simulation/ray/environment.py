@@ -23,6 +23,11 @@ RAY_ENVIRONMENT = {
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
     # With Ray's default of 15, any other program halves the speed of the actors.
     "RAY_worker_niceness": "0",
+    # Ray's defaults of 30 to 60 s are too short on a busy machine.
+    "RAY_worker_register_timeout_seconds": "300",
+    "RAY_agent_register_timeout_ms": "300000",
+    "RAY_gcs_server_port_wait_time_s": "120",
+    "RAY_DASHBOARD_STARTUP_TIMEOUT_S": "300",
     # Huge pages, requested at process start, make a training step 10 % faster.
     "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
@@ -49,7 +54,8 @@ def set_environment(**changes: str) -> Iterator[None]:
 
 def import_ray_for_loopback() -> None:
     """Import Ray so that a cluster started by this process listens on loopback only."""
-    with set_environment(**LOOPBACK_ONLY):
+    unset = {key: value for key, value in RAY_ENVIRONMENT.items() if key not in os.environ}
+    with set_environment(**unset, **LOOPBACK_ONLY):
         import ray  # noqa: F401
 
 

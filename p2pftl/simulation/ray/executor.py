@@ -81,7 +81,7 @@ class RayExecutor:
         notice: Callable[[str], None] = lambda text: None,
         device: DeviceChoice = "auto",
     ) -> None:
-        self.cluster = RayCluster(address, run)
+        self.cluster = RayCluster(address, run, notice)
         self.notice = notice
         self.device = device
         self._actors = ActorRegistry(self.cluster, device)

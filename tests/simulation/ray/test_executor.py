@@ -23,8 +23,6 @@ from urllib.request import Request, urlopen
 import psutil
 import pytest
 
-from tests.support.waiting import RAY_START_ATTEMPTS, RAY_START_FAILURE
-
 pytest.importorskip("ray")
 
 from p2pftl.core import events
@@ -66,7 +64,7 @@ FOUR = Ring(twins=4).build(1)
 @pytest.fixture(scope="module")
 def executor() -> Iterator[RayExecutor]:
     """One Ray for all tests of this module; at the end nothing of it is left."""
-    started = start_executor()
+    started = RayExecutor(run="tests")
     folder = started.cluster.folder
     yield started
     pids = [home.location.pid for home in started._actors.actors.values() if home.location]
@@ -75,16 +73,6 @@ def executor() -> Iterator[RayExecutor]:
     assert folder is not None
     assert not folder.exists()
     assert not [pid for pid in pids if alive(pid)]
-
-
-def start_executor() -> RayExecutor:
-    for _ in range(RAY_START_ATTEMPTS - 1):
-        try:
-            return RayExecutor(run="tests")
-        except UsageError as error:
-            if RAY_START_FAILURE not in str(error):
-                raise
-    return RayExecutor(run="tests")
 
 
 def alive(pid: int) -> bool:
