@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -34,7 +34,7 @@ from p2pftl.learning.distillation.extension import extend_transfer
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.learning.privacy.settings import RELEASED_TEST
-from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
+from p2pftl.learning.tasks.interfaces import NETWORK_KEY, DataShape, TwinSetup
 from p2pftl.policies.attacks.attacker import Attacker
 from p2pftl.policies.attacks.interfaces import list_attackers, list_triggers
 from p2pftl.scanner.simulator.faults import affects_images
@@ -56,6 +56,8 @@ from p2pftl.twin.twin_parts import AttackHooks, Exchange
 if TYPE_CHECKING:  # importing these at run time would load torch
     from p2pftl.learning.interfaces import Task
     from p2pftl.twin.scanner_link import SimulatedScannerLink
+
+Reuse = Literal["nothing", "images", "images and network"]
 
 RESULTS_SUFFIX = "-found"
 """File name suffix of the preview that shows a twin's predictions on test images."""
@@ -87,6 +89,7 @@ class ParticipantFactory:
             from the simulated links
         open_ledger: opens a twin's privacy ledger at a live site. None uses an in-memory ledger.
         identities: the identity under which the ledger records each sample; empty in a simulation
+        reuses: what the factory takes over from that of the previous pass in the same process
     """
 
     files: frozenset[PolicyFile]
@@ -110,6 +113,10 @@ class ParticipantFactory:
     round_trip: float | None = None
     open_ledger: Callable[[str], ReleaseLedger] | None = None
     identities: Mapping[Sample, SampleIdentity] = field(default_factory=dict, repr=False)
+    reuses: Reuse = "nothing"
+    _images: dict[tuple[Sample, ...], Cohort] = field(
+        default_factory=dict, init=False, compare=False, repr=False
+    )
     _cache: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     def __call__(self, name: str) -> Peer:
@@ -119,6 +126,16 @@ class ParticipantFactory:
     def source(self) -> DataSource:
         """The data source of the scenario."""
         return self.scenario.data.source
+
+    def inherit_from(self, previous: object) -> None:
+        """Take over the images that the previous pass has read, and the network that it built."""
+        if self.reuses == "nothing" or not isinstance(previous, ParticipantFactory):
+            return
+        self._images.update(previous._images)
+        if self.reuses == "images and network":
+            for key, value in previous._cache.items():
+                if key.startswith(NETWORK_KEY):
+                    self._cache[key] = value
 
     def get_speed(self, name: str) -> float:
         """Return the compute speed of a participant relative to a nominal scanner."""
@@ -365,7 +382,7 @@ class ParticipantFactory:
 
     def read_samples(self, name: str, samples: tuple[Sample, ...]) -> Cohort:
         """Read samples with the twin's class order, grouping images labelled together."""
-        cohort = self._read_samples(samples)
+        cohort = self._read_once(samples)
         last = len(self.class_names) - 1
         pooling = self.scenario.choose_pooling(self.class_names)
         if name in self.scenario.data.permuted_labels:
@@ -373,6 +390,14 @@ class ParticipantFactory:
             if pooling and pooling.negative is not None:
                 pooling = replace(pooling, negative=last - pooling.negative)
         return attach_bags(cohort, samples, pooling)
+
+    def _read_once(self, samples: tuple[Sample, ...]) -> Cohort:
+        """Read samples, and keep their images if a baseline will need them too."""
+        if not (self.scenario.local_baseline or self.scenario.transfer_baseline):
+            return self._read_samples(samples)
+        if samples not in self._images:
+            self._images[samples] = self._read_samples(samples)
+        return self._images[samples]
 
     def _read_samples(self, samples: tuple[Sample, ...]) -> Cohort:
         """Read samples into a cohort, which has the right image shape even if it is empty."""
@@ -387,8 +412,9 @@ class ParticipantFactory:
         return self._cache[key]
 
     def __getstate__(self) -> dict[str, object]:
-        """Return the fields to pickle, leaving the per-process cache empty."""
-        return {item.name: getattr(self, item.name) for item in fields(self)} | {"_cache": {}}
+        """Return the fields to pickle, leaving the per-process caches empty."""
+        state = {item.name: getattr(self, item.name) for item in fields(self)}
+        return state | {"_cache": {}, "_images": {}}
 
 
 def describe_twin(

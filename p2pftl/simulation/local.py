@@ -40,7 +40,9 @@ class LocalExecutor:
         store: CheckpointStore,
         checkpoint: Checkpoint | None = None,
     ) -> list[StepResult]:
-        self.worker = Worker(build_participant, store)
+        worker = Worker(build_participant, store)
+        worker.inherit_from(getattr(self, "worker", None))
+        self.worker = worker
         self._orders = []
         self._in_flight = []
         self._lost = []

@@ -118,6 +118,11 @@ class Worker:
         self._started_trainings: dict[str, float] = {}
         self._training_times: dict[str, float] = {}  # seconds of the last one, by participant
 
+    def inherit_from(self, previous: Worker | None) -> None:
+        """Let the participant builder reuse the work of the previous pass in this process."""
+        if previous is not None and hasattr(self.build_participant, "inherit_from"):
+            self.build_participant.inherit_from(previous.build_participant)
+
     def add_private_keys(self, private: Mapping[str, PrivateKeys]) -> None:
         """Give the participant builder the private keys of this worker's participants."""
         if private:

@@ -349,11 +349,15 @@ class _StageRunner:
         self, stage: _Stage, first: PlanExecution
     ) -> Iterator[tuple[str, PlanExecution]]:
         """Yield the title and the `PlanExecution` of each baseline that the scenario requests."""
-        like = replace(first, previews=None)
+        like = replace(first, previews=None, reuses="images")
         if stage.scenario.local_baseline:
             plan = first.plan.without_exchange()
             folder = first.folder / LOCAL_BASELINE_FOLDER
-            yield "local-only baseline", replace(like, plan=plan, folder=folder)
+            local = replace(like, plan=plan, folder=folder)
+            # An algorithm is the user's code, and may have left hooks in the network.
+            if plan.data_shape == first.plan.data_shape and not stage.scenario.algorithm:
+                local.reuses = "images and network"
+            yield "local-only baseline", local
         if stage.scenario.transfer_baseline:
             assert stage.federation is not None
             scenario = make_no_transfer_scenario(stage.federation.scenario)

@@ -6,7 +6,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from p2pftl.core.errors import P2pftlError
@@ -49,6 +49,7 @@ from p2pftl.reporting.results import event_log, summary
 from p2pftl.reporting.results.evaluation.prediction_set import RunPredictionSet
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.cost import predict_evaluation_interval
+from p2pftl.scenario.participant_factory import Reuse
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.held_events import build_incident_events
@@ -98,6 +99,7 @@ class PlanExecution:
         has_started: whether the participants have started; an error before that is raised, a later
             one is part of the outcome
         frozen: the frozen layers, once they are stored; a later pass does not store them again
+        reuses: what each process takes over from the previous pass on the same executor
     """
 
     plan: Plan
@@ -111,6 +113,7 @@ class PlanExecution:
     on_cluster: bool = False
     has_started: bool = False
     frozen: FrozenWeights | None = None
+    reuses: Reuse = "nothing"
 
     def run(self, sinks: Sequence[EventSink]) -> ExecutionOutcome:
         """Execute the plan until it finishes, fails or is interrupted, keeping partial results.
@@ -203,7 +206,7 @@ class PlanExecution:
         if factory.settings.encrypt:
             self.show_status("messages are encrypted")
         first_steps = self.executor.start_participants(
-            factory,
+            replace(factory, reuses=self.reuses),
             workers,
             CheckpointStore(
                 folder, plan.scenario.checkpoint.every, folder.with_name(PRIVACY_FOLDER)

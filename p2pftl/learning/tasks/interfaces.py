@@ -62,6 +62,9 @@ UNSUPPORTED_SETTINGS: Mapping[str, str] = {
 }
 """The settings that most tasks do not support, with reasons. See `TaskPolicy.unsupported`."""
 
+NETWORK_KEY = "p2pftl network"
+"""Prefix of the keys of `TwinSetup.make_once` whose objects a baseline can use again."""
+
 
 @dataclass(frozen=True)
 class DataShape:

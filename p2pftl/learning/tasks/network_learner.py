@@ -48,7 +48,13 @@ from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.learning.standardisation import MEAN, MIN_SHARE, SHARE, VARIANCE, find_standardised_head
 from p2pftl.learning.tasks.bag_objective import BagObjective
-from p2pftl.learning.tasks.interfaces import DataShape, NetworkPolicy, TwinSetup, join_names
+from p2pftl.learning.tasks.interfaces import (
+    NETWORK_KEY,
+    DataShape,
+    NetworkPolicy,
+    TwinSetup,
+    join_names,
+)
 from p2pftl.learning.tasks.learner import Learner
 from p2pftl.learning.tasks.network_objective import NetworkObjective
 from p2pftl.learning.training_loop import (
@@ -114,7 +120,7 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
     def build() -> FlatModule:
         return policy.build_flat_network(setup.data, setup.seed, setup.compute)
 
-    model = setup.make_once("model", build)
+    model = setup.make_once(NETWORK_KEY, build)
     has_teachers = setup.knowledge is not None and not isinstance(
         setup.knowledge, ParameterExtension
     )
@@ -123,18 +129,19 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
     return {
         "name": setup.name,
         "model": model,
-        "start": setup.make_once("start", model.to_vector),
+        "start": setup.make_once(f"{NETWORK_KEY} start", model.to_vector),
         "cohorts": setup.cohorts,
         "training_config": setup.training_config,
         "transfer": setup.transfer,
         "seed": setup.seed,
         "policy": policy,
         "features": setup.make_once(
-            "features", lambda: CachedFeatures(model, setup.feature_cache, folder, code)
+            f"{NETWORK_KEY} features",
+            lambda: CachedFeatures(model, setup.feature_cache, folder, code),
         ),
         "knowledge": setup.knowledge,
         "peer_model": (
-            setup.make_once("peer model", lambda: build().share_frozen_tensors(model))
+            setup.make_once(f"{NETWORK_KEY} of peers", lambda: build().share_frozen_tensors(model))
             if has_teachers
             else None
         ),

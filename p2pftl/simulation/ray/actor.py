@@ -208,7 +208,9 @@ class WorkerActor:
                 self._outbox = _Outbox()
                 self._version = -1
                 self._store = staged = _StagedStore(store.folder, store.every, store.privacy_folder)
-                self._worker = worker = Worker(build_participant, staged, SHORT_TRAINING_TIME)
+                worker = Worker(build_participant, staged, SHORT_TRAINING_TIME)
+                worker.inherit_from(self._worker)
+                self._worker = worker
             worker.add_private_keys(private_keys)
             self.update_routing_table(moves)
 
