@@ -23,10 +23,11 @@ from p2pftl.data.sources.profiles import DataProfile
 from p2pftl.experiments.runner.event_sinks import OpenedSink, check_sinks
 from p2pftl.experiments.runner.finalize import (
     RunOutcome,
+    draw_report,
     finish_run,
     log_outcome,
     read_outcome,
-    write_results,
+    write_summary,
 )
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, SINKS_FOLDER
 from p2pftl.experiments.runner.run_pass import ExecutionOutcome, make_run_planned_event
@@ -309,7 +310,8 @@ class _SiteRun:
         # After a removal or a duplicate node, save the results and show only the error.
         if outcome.error and (self._is_removed or self.node.board.is_copy):
             self.admission.consent.reload_members(self.node.members)
-            write_results(self.folder, outcome, None, self.executor, wall)
+            write_summary(self.folder, outcome, None, self.executor, wall)
+            draw_report(self.folder)
             raise outcome.error
         expiry = f"the federation {_describe_expiry(self.admission)}"
         if self._is_over and not self.node.started.is_set():
@@ -425,7 +427,7 @@ class _SiteRun:
                 self._remote_events.record_status_changes()
                 wall = self.results.journal.wall_seconds
                 outcome = self._compute_outcome(None)
-                write_results(self.folder, outcome, None, self.executor, wall, report=False)
+                write_summary(self.folder, outcome, None, self.executor, wall)
                 # Drawing the charts takes seconds, and the node must keep serving meanwhile.
                 await asyncio.to_thread(write_run_report, self.folder)
             self._has_report = True

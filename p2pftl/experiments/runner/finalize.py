@@ -90,33 +90,44 @@ def finish_run(
     *,
     no_transfer: ExecutionOutcome | None = None,
     report: bool = True,
+    results_first: bool = False,
 ) -> RunOutcome:
     """Write summary and report, and return how the run ended.
+
+    Args:
+        results_first: print the scores before the report is drawn, instead of returning them
 
     Raises:
         Exception: the error that stopped the run, after the partial results have been printed
     """
     try:
-        document, page = write_results(
-            folder,
-            outcome,
-            local_baseline,
-            executor_name,
-            wall_seconds,
-            no_transfer=no_transfer,
-            report=report,
+        document = write_summary(
+            folder, outcome, local_baseline, executor_name, wall_seconds, no_transfer=no_transfer
         )
+        lines = [line_prefix + line for line in _format_findings(folder, document, outcome)]
+        if report and results_first:
+            notices.info("\n".join(lines))
+            lines = []
+        page = draw_report(folder) if report else None
     except (OSError, P2pftlError) as error:
         raise outcome.error or error from None
-    lines = [line_prefix + line for line in _format_closing_lines(folder, document, page, outcome)]
+    lines += [line_prefix + line for line in _format_closing_lines(folder, document, page, outcome)]
     if outcome.error is not None:
         notices.info("\n".join(lines))
         raise outcome.error
     return RunOutcome(folder, lines, degraded=outcome.status == "degraded")
 
 
+@track_activity("drawing the report")
+def draw_report(folder: Path) -> Path:
+    """Write the report of a run that has its summary, and return the report's path."""
+    from p2pftl.reporting.report.pages import run_report
+
+    return run_report.write_run_report(folder)
+
+
 @track_activity("writing the results")
-def write_results(
+def write_summary(
     folder: Path,
     outcome: ExecutionOutcome,
     local_baseline: ExecutionOutcome | None,
@@ -124,11 +135,8 @@ def write_results(
     wall_seconds: float,
     *,
     no_transfer: ExecutionOutcome | None = None,
-    report: bool = True,
-) -> tuple[dict[str, object], Path | None]:
-    """Write the summary and the report, and return the summary and the report's path."""
-    from p2pftl.reporting.report.pages import run_report
-
+) -> dict[str, object]:
+    """Write the summary of a run, and return it."""
     logger.info("writing the results to %s", folder)
     document = outcome.summary.to_dict(
         digest=outcome.digest,
@@ -158,7 +166,7 @@ def write_results(
     else:
         document["headline"] = read_headline_score(document).to_dict()
     summary.write_summary(document, folder / summary.SUMMARY_FILE)
-    return document, run_report.write_run_report(folder) if report else None
+    return document
 
 
 def _format_result_lines(document: dict[str, Any], state: RunState) -> Iterator[str]:
@@ -178,10 +186,10 @@ def _format_result_lines(document: dict[str, Any], state: RunState) -> Iterator[
         yield f"  {describe_detections(detector)}"
 
 
-def _format_closing_lines(
-    folder: Path, document: dict[str, Any], page: Path | None, outcome: ExecutionOutcome
+def _format_findings(
+    folder: Path, document: dict[str, Any], outcome: ExecutionOutcome
 ) -> Iterator[str]:
-    """Yield the lines that are printed at the end of a run."""
+    """Yield the lines that say what a run has found."""
     # Test scores, and gains over the baselines.
     yield from _format_result_lines(document, outcome.summary.last_state)
     yield from list_other_test_scores(document)
@@ -208,9 +216,14 @@ def _format_closing_lines(
         yield f"public model: {describe_public_scores(document['public_model'])}"
     if (folder / MODELS_FOLDER / PUBLIC_MODEL_FILE).is_file():
         yield f"for publication: p2pftl export {shlex.quote(str(folder))} --public"
-    # Digest, report, status and notes.
     if not at_site:
         yield f"digest {outcome.digest}"
+
+
+def _format_closing_lines(
+    folder: Path, document: dict[str, Any], page: Path | None, outcome: ExecutionOutcome
+) -> Iterator[str]:
+    """Yield the last lines of a run: its report, status and notes."""
     yield f"report {page}" if page else f"for the report: p2pftl report {shlex.quote(str(folder))}"
     if outcome.status != "done":
         yield f"status {outcome.status}" + (
@@ -221,7 +234,8 @@ def _format_closing_lines(
     facts = outcome.summary.last_state.facts
     warnings += [*facts.model.get("notes", ()), *list_noise_warnings(facts)]
     warnings += facts.list_unused_attributes()
-    if confounding:
+    records = outcome.summary.last_state.records
+    if confounding := document.get("evaluation", {}).get("confounding"):
         warnings += SiteConfounding(**confounding).list_warnings()
     notes = (
         *document["data_notes"],

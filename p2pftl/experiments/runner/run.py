@@ -266,6 +266,7 @@ class _StageRunner:
             "source task: " if stage.source else "",
             no_transfer=baselines.get(NO_TRANSFER_FOLDER),
             report=self.report,
+            results_first=True,
         )
 
     def _make_plan(self, federation: Federation, view: RunDisplay) -> Plan:
