@@ -320,11 +320,16 @@ class Federation:
         """The transfer policy, which selects the parameters that a twin trains and shares."""
         return extend_transfer(self.scenario.transfer, self.scenario.learner_extension)
 
-    def assign_worker_processes(self, cores: int) -> ProcessAssignment:
+    def assign_worker_processes(
+        self, cores: int, gpu_memory: Sequence[int] = ()
+    ) -> ProcessAssignment:
         """Assign the twins and the cloud to worker processes.
 
         A crash ends a whole process. So the cloud and every twin with a scripted crash each get a
         separate process.
+
+        Args:
+            gpu_memory: free bytes of each GPU of the cluster, 0 where unknown
         """
         separate = [
             name for name in self.names if name == CLOUD or self.simulated_network.crashes(name)
@@ -336,8 +341,10 @@ class Federation:
         }
         scenario = self.scenario
         size = measure_backbone_bytes(scenario.model)
+        if gpu_memory and scenario.compute.device == "cpu":
+            gpu_memory = ()
         return assign_participants_to_processes(
-            speeds, separate, scenario.twins_per_actor, cores, size
+            speeds, separate, scenario.twins_per_actor, cores, size, gpu_memory
         )
 
     def prepare_data(self, progress: ProgressCallback = lambda *_: None) -> Self:

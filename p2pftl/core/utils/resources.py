@@ -5,11 +5,15 @@ from __future__ import annotations
 import gc
 import math
 import os
+import re
+import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 GC_THRESHOLD = 50_000  # new objects between garbage collections
+GPU_QUERY = ("nvidia-smi", "--query-gpu=index,uuid,memory.free", "--format=csv,noheader,nounits")
+GPU_QUERY_TIMEOUT = 30.0  # seconds
 CGROUP_LIST = Path("/proc/self/cgroup")
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 
@@ -42,6 +46,26 @@ def measure_usable_memory() -> int:
             with suppress(OSError, ValueError):  # no such file; "max"
                 limits.append(int((folder / name).read_text()))
     return min(limits)
+
+
+def measure_gpu_memory() -> tuple[int, ...]:
+    """Return the free memory of each usable NVIDIA GPU in bytes, without opening a CUDA context.
+
+    The value is 0 for a GPU that does not tell. Without NVIDIA's driver, the result is empty.
+    """
+    try:
+        table = subprocess.check_output(
+            GPU_QUERY, text=True, stderr=subprocess.DEVNULL, timeout=GPU_QUERY_TIMEOUT
+        )
+    except (OSError, subprocess.SubprocessError):
+        return ()
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    names = [name.strip() for name in (visible or "").split(",") if name]
+    sizes = []
+    for index, uuid, mebibytes in re.findall(r"^(\d+), (\S+), (.+)$", table, re.MULTILINE):
+        if visible is None or index in names or uuid.startswith(tuple(names)):
+            sizes.append(int(mebibytes) << 20 if mebibytes.isdigit() else 0)
+    return tuple(sizes)
 
 
 def _read_cgroup_quotas() -> Iterator[float]:

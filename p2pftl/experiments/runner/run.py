@@ -216,6 +216,7 @@ class _StageRunner:
     report: bool
     executor: InterruptibleExecutor | None = None
     cores: int = 1
+    gpu_memory: tuple[int, ...] = ()
     has_started: bool = False
 
     def run_stages(self, stages: Generator[_Stage, None, None]) -> RunOutcome:
@@ -279,7 +280,7 @@ class _StageRunner:
         """
         with _prepare_data(federation) as prepared:
             with self.interrupts.delay_interrupts():
-                executor, self.cores = _start_executor(
+                executor, self.cores, self.gpu_memory = _start_executor(
                     self.executor_name, self.address, federation, view, self.executor
                 )
                 self.executor = InterruptibleExecutor(executor, self.interrupts.allow_interrupts)
@@ -320,6 +321,7 @@ class _StageRunner:
             stage.folder.path.absolute() / PREVIEWS_FOLDER,
             stage.resume,
             on_cluster=self.executor_name == "ray" and self.address not in (None, "local"),
+            gpu_memory=self.gpu_memory,
         )
         try:
             outcome = first.run(sinks)
@@ -431,8 +433,8 @@ def _start_executor(
     federation: Federation,
     view: RunDisplay,
     previous: InterruptibleExecutor | None,
-) -> tuple[Executor, int]:
-    """Start the local or Ray executor, and return it with its number of CPU cores.
+) -> tuple[Executor, int, tuple[int, ...]]:
+    """Start the local or Ray executor, and return it with its cores and its GPUs' free bytes.
 
     Ray actors may still be starting when this returns.
 
@@ -441,7 +443,7 @@ def _start_executor(
     if executor_name == "local":
         from p2pftl.simulation.local import LocalExecutor
 
-        return LocalExecutor(), 1
+        return LocalExecutor(), 1, ()
     view.show_status("starting Ray")
     if address in (None, "local"):
         address = None
@@ -459,9 +461,10 @@ def _start_executor(
         executor = RayExecutor(
             run=federation.settings.run, address=address, notice=view.show_status, device=device
         )
-    packing = federation.assign_worker_processes(executor.cores)
+    gpu_memory = executor.cluster.gpu_memory
+    packing = federation.assign_worker_processes(executor.cores, gpu_memory)
     view.show_status(packing.reason)
     executor.start_torch_import(packing.workers)
     if executor.cluster.dashboard:
         view.show_dashboard(executor.cluster.dashboard)
-    return executor, executor.cores
+    return executor, executor.cores, gpu_memory

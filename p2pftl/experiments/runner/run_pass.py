@@ -100,6 +100,7 @@ class PlanExecution:
             one is part of the outcome
         frozen: the frozen layers, once they are stored; a later pass does not store them again
         reuses: what each process takes over from the previous pass on the same executor
+        gpu_memory: free bytes of each of the executor's GPUs, 0 where unknown
     """
 
     plan: Plan
@@ -114,6 +115,7 @@ class PlanExecution:
     has_started: bool = False
     frozen: FrozenWeights | None = None
     reuses: Reuse = "nothing"
+    gpu_memory: tuple[int, ...] = ()
 
     def run(self, sinks: Sequence[EventSink]) -> ExecutionOutcome:
         """Execute the plan until it finishes, fails or is interrupted, keeping partial results.
@@ -195,7 +197,7 @@ class PlanExecution:
         """Start all participants, from scratch or from the resume point."""
         plan = self.plan
         checkpoint = point.checkpoint if point else None
-        workers = plan.assign_worker_processes(self.cores).workers
+        workers = plan.assign_worker_processes(self.cores, self.gpu_memory).workers
         if checkpoint is not None:  # leave out participants that were lost before the checkpoint
             living = [[name for name in group if name in checkpoint.files] for group in workers]
             workers = tuple(tuple(group) for group in living if group)

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cached_property, partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 import psutil
 import ray
+from ray.exceptions import RayError
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.core.utils.resources import count_usable_cores
+from p2pftl.core.utils.resources import count_usable_cores, measure_gpu_memory
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray.environment import (
@@ -40,6 +43,7 @@ logger = logging.getLogger(__name__)
 START_ATTEMPTS = 5
 AGENT_TIMEOUT_MESSAGE = b"Timed out waiting for file"  # in the raylet's log
 MAX_CAUSE_LENGTH = 200  # characters
+GPU_ANSWER_TIMEOUT = 120.0  # seconds
 DASHBOARD_COMMAND = "/ray/dashboard/dashboard.py"  # part of its command line
 # Folders of all clusters that this process has started. Ray writes its log into the first one, and
 # creates it again when a later cluster ends.
@@ -137,6 +141,24 @@ class RayCluster:
         """Return the machines that are up."""
         return [_parse_machine(node) for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
 
+    @cached_property
+    def gpu_memory(self) -> tuple[int, ...]:
+        """The free bytes of each of Ray's GPUs, 0 where unknown.
+
+        They are measured once, before the actors use any. A GPU counts with the smallest value on
+        its machine.
+        """
+        sizes: list[int] = []
+        for machine in self.machines():
+            if not machine.gpus:
+                continue
+            measured = _measure_remote_gpus(machine) if self.address else measure_gpu_memory()
+            # Ray may be told of more GPUs than there are cards, so that several share one.
+            count = math.ceil(machine.gpus)
+            sharing = math.ceil(count / max(1, len(measured)))
+            sizes += [min(measured, default=0) // sharing] * count
+        return tuple(sizes)
+
     def stop(self) -> None:
         """Disconnect from Ray, and shut down and delete the cluster if it is private.
 
@@ -220,6 +242,22 @@ class RayCluster:
                 for process in processes.find_descendants()
                 if process not in self._other_processes
             ]
+
+
+def _measure_remote_gpus(machine: Machine) -> tuple[int, ...]:
+    """Return the free bytes of each GPU of a machine, or nothing if it does not answer."""
+    task = ray.remote(measure_gpu_memory).options(
+        num_cpus=0,
+        scheduling_strategy=NodeAffinitySchedulingStrategy(machine.id, soft=False),
+        # Ray would otherwise hide the GPUs from a task that reserves none.
+        runtime_env={"env_vars": {"RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES": "1"}},
+    )
+    try:
+        sizes: tuple[int, ...] = ray.get(task.remote(), timeout=GPU_ANSWER_TIMEOUT)
+    except RayError as error:
+        logger.warning("the GPUs of a machine could not be measured (%s)", type(error).__name__)
+        return ()
+    return sizes
 
 
 def _check_loopback() -> None:
