@@ -11,7 +11,7 @@ topology: {use: ring, twins: 6}
 links: {latency: 0.1, bandwidth: 2.0e6, jitter: 0.02}
 
 data: {use: synthetic_ct, task: opacity_type, patients: 240, slices: 1, size: 128, test: 0.5}
-model: {backbone: compact, weights: SYNTHETIC_CT_V1, embedding: all}   # installed with p2pftl
+model: {backbone: compact, weights: SYNTHETIC_CT_V2, embedding: all}   # installed with p2pftl
 
 method: gossip_lda           # twins share class statistics, and each computes the classifier from them
 pace: {use: synchronous, deadline: 3}

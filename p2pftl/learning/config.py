@@ -61,7 +61,7 @@ class ModelSpec:
         backbone: the network. `compact` is a small built-in CNN, and the others come from
             torchvision. `squeezenet1_1_linear` omits the ReLU after SqueezeNet's last layer
         weights: initial weights: null (random, from the seed), a path ending in .safetensors,
-            SYNTHETIC_CT_V1 (`compact` pretrained on synthetic CT, installed with p2pftl), or the
+            SYNTHETIC_CT_V2 (`compact` pretrained on synthetic CT, installed with p2pftl), or the
             name of torchvision weights, such as DEFAULT, which are downloaded
         head: whether to load the head from `weights` too, provided that the number of classes
             matches. Otherwise the head is initialised randomly

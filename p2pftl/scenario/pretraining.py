@@ -89,7 +89,7 @@ def find_weights_conflicts(scenario: Scenario) -> Iterator[Conflict]:
         name = model.backbone.removeprefix("torchvision.models:")
         if model.backbone == "compact":
             problem = "there are no torchvision weights for the compact backbone"
-            fix = "use SYNTHETIC_CT_V1, null, a .safetensors file or another backbone"
+            fix = "use SYNTHETIC_CT_V2, null, a .safetensors file or another backbone"
             yield Conflict("model.weights", problem, fix, codes.INVALID_WEIGHTS)
         elif not name.isidentifier():
             problem = "torchvision has weights for its own networks only"

@@ -1,1 +1,1 @@
-"""The recipe of the weights SYNTHETIC_CT_V1 for the `compact` backbone."""
+"""The recipe of the weights SYNTHETIC_CT_V2 for the `compact` backbone."""

@@ -1,4 +1,4 @@
-"""Train the weights SYNTHETIC_CT_V1 again: python -m recipes.compact_ct [--out FOLDER]."""
+"""Train the weights SYNTHETIC_CT_V2 again: python -m recipes.compact_ct [--out FOLDER]."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pftl.learning.networks.bundled_weights import BUNDLED_WEIGHTS
 from p2pftl.learning.networks.model_file import read_model_file
 
 SCENARIO = Path(__file__).with_name("pretraining.yaml")
-BUNDLED_FILE = BUNDLED_WEIGHTS["SYNTHETIC_CT_V1"].file
+BUNDLED_FILE = BUNDLED_WEIGHTS["SYNTHETIC_CT_V2"].file
 
 
 def save_backbone(run_folder: Path) -> Path:

@@ -1,4 +1,4 @@
-# Trains the weights SYNTHETIC_CT_V1: any opacity against normal lung, on one standard scanner.
+# Trains the weights SYNTHETIC_CT_V2: any opacity against normal lung, with all four built-in kernels.
 # Run it with: python -m recipes.compact_ct
 name: compact-ct
 seed: 1001

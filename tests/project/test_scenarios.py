@@ -103,7 +103,7 @@ def test_quickstart_scenario_has_six_twins_baselines_and_network_faults() -> Non
     kinds = {(row["kind"], row["twins"][0]) for row in plan.simulated_network.timeline()}
     assert len(plan.topology.names) == 6
     assert plan.scenario.local_baseline
-    assert plan.scenario.weights == "SYNTHETIC_CT_V1"
+    assert plan.scenario.weights == "SYNTHETIC_CT_V2"
     assert plan.scenario.transfer_baseline
     assert {("outage", "ct-05"), ("slow_link", "ct-01")} <= kinds
 

@@ -21,6 +21,9 @@ BUNDLED_WEIGHTS = {
     "SYNTHETIC_CT_V1": BundledWeights(
         "compact", Path(__file__).with_name("compact-synthetic-ct-v1.safetensors")
     ),
+    "SYNTHETIC_CT_V2": BundledWeights(
+        "compact", Path(__file__).with_name("compact-synthetic-ct-v2.safetensors")
+    ),
 }
 """The weights by their name in `model.weights`. See docs/reference/model-card.md."""
 

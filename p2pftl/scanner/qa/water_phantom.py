@@ -22,6 +22,7 @@ from p2pftl.scanner.qa.phantom_position import (
 )
 from p2pftl.scanner.qa.protocol import PhantomProtocol, PhantomReading
 from p2pftl.scanner.synthetic.acquisition import (
+    MIN_HU,
     compute_water_attenuation,
     image_noise,
     photons_in_air,
@@ -31,6 +32,8 @@ from p2pftl.scanner.synthetic.acquisition import (
 from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 
 WATER_HU = (-150.0, 150.0)
+PLATEAU_MM = 3.5  # from the rim: beyond a kernel's overshoot, but within a phantom's wall
+CLIPPED_SHARE = 0.5  # of the pixels at one distance from the rim
 EDGE_BIN = 0.1  # sampling step of the circular edge, pixels
 EDGE_MM = 4.0  # analysed width on either side of the edge; a wall of acrylic is thicker
 PATCH_MM = 31.0  # side length of the patches for the noise power spectrum
@@ -283,6 +286,8 @@ def measure_edge_mtf(
     if (count == 0).any():
         known = np.flatnonzero(count)
         spread = np.interp(np.arange(len(spread)), known, spread[known])
+    is_clipped = np.bincount(bins, image[near] == MIN_HU) > CLIPPED_SHARE * count
+    spread = _restore_undershoot(spread, is_clipped, step)
     # Its derivative is the line spread function, whose spectrum is the modulation transfer.
     line = np.diff(spread)
     wave = np.abs(np.fft.rfft(line * np.hanning(len(line)), 4096))
@@ -290,6 +295,26 @@ def measure_edge_mtf(
     # corrected for binning and differencing
     modulation = wave / wave[0] / np.maximum(np.sinc(f * step), 0.1) ** 2
     return np.asarray(f, dtype=np.float64), modulation
+
+
+def _restore_undershoot(
+    spread: Pixels, is_clipped: npt.NDArray[np.bool_], step_mm: float
+) -> Pixels:
+    """Replace the clipped bins of an edge profile by mirroring the overshoot inside the edge.
+
+    A sharp kernel undershoots far below the lowest CT number that an image can store. The corner
+    that clipping leaves would be measured as extra sharpness.
+    """
+    if not is_clipped.any():
+        return spread
+    bins = np.arange(len(spread))
+    reach = PLATEAU_MM / step_mm
+    plateaus = np.diff(spread).argmin() + np.array([-reach, reach])
+    middle = np.interp(plateaus, bins, spread).mean()
+    below = int(np.argmax(spread < middle))
+    edge = np.interp(middle, spread[[below, below - 1]], [below, below - 1])
+    mirrored = 2 * middle - np.interp(2 * edge - bins, bins, spread)
+    return np.where(is_clipped, np.minimum(mirrored, spread), spread)
 
 
 def _measure_noise_frequency(image: Pixels, position: PhantomPosition, pixel_mm: float) -> float:

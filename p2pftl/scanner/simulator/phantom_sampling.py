@@ -26,18 +26,18 @@ from p2pftl.scanner.synthetic.artefacts import make_ring_artefact
 from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 
 # standard deviation of the mean of a region, relative to the noise
-MEAN_SCATTER = {"soft": 0.020, "standard": 0.020, "lung": 0.012, "bone": 0.012}
+MEAN_SCATTER = {"soft": 0.020, "standard": 0.020, "lung": 0.008, "bone": 0.008}
 # relative standard deviation of the noise measured in a region
-SD_SCATTER = {"soft": 0.037, "standard": 0.030, "lung": 0.023, "bone": 0.023}
+SD_SCATTER = {"soft": 0.037, "standard": 0.030, "lung": 0.027, "bone": 0.026}
 # ring index of a scanner without rings, relative to the noise
-RING_FLOOR = {"soft": 0.047, "standard": 0.047, "lung": 0.047, "bone": 0.048}
+RING_FLOOR = {"soft": 0.047, "standard": 0.047, "lung": 0.039, "bone": 0.037}
 RING_FLOOR_SCATTER = 0.08
 AIR_SCATTER = 0.005
 MTF_SCATTER = 0.0006
 NPS_SCATTER = 0.002
 RING_FILTER_GAIN = 0.76  # fraction of a ring's amplitude left after subtracting the running mean
 # MTF50 measured at the edge, relative to that of the model
-EDGE_MTF = {"soft": 1.055, "standard": 1.014, "lung": 0.973, "bone": 0.973}
+EDGE_MTF = {"soft": 1.055, "standard": 1.014, "lung": 1.025, "bone": 1.031}
 # error at the centre and at 70 mm, HU: a soft kernel blurs the air outside into the phantom
 SOFT_BIAS = {"soft": (-0.39, -0.73)}
 

@@ -7,8 +7,8 @@ a quarter of the dose therefore doubles the noise. Artefacts and calibration err
 
 This is an image-domain model (constants from XCIST/gecatsim 1.6.6 spectra: tungsten 7 deg, 3 mm Al,
 3 mm Lumex). It is valid for 70..140 kVp and at least 30 detected photons per ray. It does not model
-scatter, bowtie filters, helical artefacts, metal or iterative reconstruction. The kernel `lung` has
-no measured curve and uses that of `bone`. The noise is isotropic.
+scatter, bowtie filters, helical artefacts, metal or iterative reconstruction. The noise is
+isotropic. The sharp kernels differ from `standard` as real ones do; see SHARP_GAINS.
 Units: mm, HU, kV, mA s per rotation; frequencies in 1/mm.
 """
 
@@ -46,9 +46,16 @@ WATER_MU = (0.02336, 0.02223, 0.02143, 0.02080, 0.02028, 0.01984, 0.01946, 0.019
 APODISATION = {
     "soft": (1.0, 0.815, 0.4564, 0.1636, 0.0),
     "standard": (1.0, 0.9338, 0.7441, 0.4425, 0.0531),
-    "bone": (1.0, 1.0485, 1.17, 1.2202, 0.9201),
-    "lung": (1.0, 1.0485, 1.17, 1.2202, 0.9201),
+    # These two serve only to validate the noise model against XCIST.
+    "xcist_bone": (1.0, 1.0485, 1.17, 1.2202, 0.9201),
     "ramlak": (1.0, 1.0, 1.0, 1.0, 1.0),
+}
+# Gain of each sharp kernel over `standard`, at 0, 1/8, ... 1 of the Nyquist frequency. Two scans of
+# TCIA's Lung-PET-CT-Dx were each reconstructed twice. `bone` is Siemens B70f over B40f. `lung` lies
+# between that and Philips L over B, whose full gain would raise the MTF to 6.
+SHARP_GAINS = {
+    "bone": (1.0, 1.045, 1.35, 2.0, 3.07, 4.66, 6.84, 8.94, 8.0),
+    "lung": (1.0, 1.24, 1.94, 3.15, 4.7, 6.2, 7.2, 7.2, 5.0),
 }
 # variance factor of the detector; the only fitted constant (least squares over 8 XCIST runs)
 SWANK_FACTOR = 1.32
@@ -302,7 +309,7 @@ def interpolate_apodisation(
 
     The frequency is in 1/mm.
 
-    It is a quadratic spline through the five points of APODISATION, or an MTF divided by the
+    It is a spline through the points of APODISATION and SHARP_GAINS, or an MTF divided by the
     aperture; and 0 beyond Nyquist.
     """
     relative_frequency, factor = _fit_apodisation(kernel, geometry)
@@ -386,9 +393,14 @@ def _fit_apodisation(kernel: KernelCurve, geometry: Geometry) -> tuple[Spectrum,
     Frequencies are relative to Nyquist, and gains are relative to the ramp filter.
     """
     # imported here, as it takes 0.3 s and few processes simulate a scanner
-    from scipy.interpolate import PchipInterpolator, make_interp_spline
+    from scipy.interpolate import CubicSpline, PchipInterpolator, make_interp_spline
 
     frequency = np.linspace(0, 1, 4097)
+    if isinstance(kernel, str) and kernel in SHARP_GAINS:
+        gains = SHARP_GAINS[kernel]
+        # A slope at 0 would shift the CT numbers of large regions.
+        gain = CubicSpline(np.linspace(0, 1, len(gains)), gains, bc_type=("clamped", "natural"))
+        return frequency, gain(frequency) * _fit_apodisation("standard", geometry)[1]
     if isinstance(kernel, str):
         spline = make_interp_spline((0, 0.25, 0.5, 0.75, 1), APODISATION[kernel], k=2)
         return frequency, np.clip(spline(frequency), 0, None)

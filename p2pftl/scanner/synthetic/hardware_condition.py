@@ -12,7 +12,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 
 # HU of the ring at 50 mm from the centre, for one channel with a gain error of 0.1 %
-RING_AT_50_MM = {"soft": 0.67, "standard": 1.03, "bone": 1.96, "lung": 1.96}
+RING_AT_50_MM = {"soft": 0.67, "standard": 1.03, "bone": 3.6, "lung": 4.31}
 MIN_RING_RADIUS_MM = 3.0  # the 1/sqrt(r) law does not hold nearer to the centre
 
 

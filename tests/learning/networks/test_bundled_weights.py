@@ -18,7 +18,7 @@ from p2pftl.scenario.load import load_scenario
 from recipes.compact_ct.__main__ import BUNDLED_FILE, SCENARIO
 
 ROOT = Path(__file__).parents[3]
-NAME = "SYNTHETIC_CT_V1"
+NAME = "SYNTHETIC_CT_V2"
 
 
 def list_patient_seeds(source: SyntheticSource, seed: int) -> set[int]:

@@ -126,7 +126,7 @@ def test_halved_tube_output_or_dose_fails_qa_on_noise(condition, protocol):
 
 @pytest.mark.parametrize(
     ("kernel", "ratio", "frequency"),
-    [("bone", 1.95, 0.492), ("soft", 0.65, 0.276), ("standard", 1.0, 0.350)],
+    [("bone", 3.96, 0.550), ("lung", 4.89, 0.501), ("soft", 0.65, 0.276), ("standard", 1.0, 0.350)],
 )
 @pytest.mark.slow_after_first
 def test_reconstruction_kernel_sets_phantom_noise_spectrum_and_resolution(kernel, ratio, frequency):
@@ -216,6 +216,7 @@ CONDITIONS = {
     "standard": NO_FAULTS,
     "soft": HardwareCondition(offset=3, gain=0.002, cupping=4, output=0.7),
     "bone": HardwareCondition(ring=3, pattern=4),
+    "lung": HardwareCondition(offset=-2),
 }
 """Kernel -> the condition that the default tests pair it with; the other pairs are slow."""
 

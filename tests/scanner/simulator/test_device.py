@@ -165,13 +165,13 @@ def test_scanner_quality_score_is_zero_from_quarantine_through_verification():
         (
             ScheduledFault("kernel_change", 30.0, params={"kernel": "bone", "qa": True}),
             "qa.last.sd",
-            5.4,
+            17.4,
             0.8,
         ),
         (
             ScheduledFault("kernel_change", 30.0, params={"kernel": "bone", "qa": True}),
             "qa.last.nps_f",
-            0.142,
+            0.200,
             0.015,
         ),
         (ScheduledFault("dose_change", 30.0, params={"factor": 0.5}), "config.mas", -50, 0),
@@ -471,7 +471,7 @@ def test_software_upgrade_changes_phantom_kernel_without_failing_qa():
         33, ScheduledFault("software_upgrade", 30, params={"software": "2", "kernel": "bone"})
     )
     sharp = daily(device, "qa.last.nps_f")
-    assert sharp[30] - sharp[29] == pytest.approx(0.142, abs=0.015)
+    assert sharp[30] - sharp[29] == pytest.approx(0.200, abs=0.015)
     assert device.log.state.get("qa.status") == "pass"
     assert not device.log.state.quarantine
 

@@ -236,7 +236,7 @@ def software_upgrade() -> None:
     other = simulate_days(trouble("software_upgrade", kernel="bone"))
     marks = daily(other, "learning.fingerprint")
     # the noise is finer: a jump, and the phantom passes
-    assert marks[-1][1] - marks[START - 1][1] == pytest.approx(0.142, abs=0.015)
+    assert marks[-1][1] - marks[START - 1][1] == pytest.approx(0.200, abs=0.015)
     assert other.log.state.get("config.kernel_group") == "bone"
     assert way(simulate_days(trouble("software_upgrade", kernel="bone"), days=46, rules=USUAL)) == [
         "baseline",
@@ -263,7 +263,7 @@ def kvp_change() -> None:
 
 
 def kernel_change() -> None:
-    for kernel, wider, frequency in (("bone", 1.95, 0.492), ("soft", 0.65, 0.276)):
+    for kernel, wider, frequency in (("bone", 4.03, 0.550), ("soft", 0.65, 0.276)):
         device = simulate_days(trouble("kernel_change", kernel=kernel, qa=True))
         assert ratio(device) == pytest.approx(wider, abs=0.04)
         assert daily(device, "qa.last.nps_f")[START:].mean() == pytest.approx(frequency, abs=0.015)

@@ -83,7 +83,7 @@ def test_sampled_thorax_noise_has_same_std_as_reconstructed_noise():
 PUBLISHED = [
     (203, 120, 200, "soft", 5727, 13.2, 12.6),
     (203, 120, 200, "standard", 5727, 20.2, 19.2),
-    (203, 120, 200, "bone", 5727, 39.4, 39.6),
+    (203, 120, 200, "xcist_bone", 5727, 39.4, 39.6),
     (203, 120, 200, "ramlak", 5727, 34.2, 35.0),
     (203, 120, 50, "standard", 1432, 40.5, 40.2),
     (203, 120, 10, "standard", 286, 91.7, 96.1),

@@ -12,6 +12,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.synthetic.acquisition import (
     MIN_PHOTONS,
     Geometry,
+    compute_mtf,
     compute_water_attenuation,
     generate_added_noise,
     generate_noise,
@@ -28,7 +29,7 @@ ACRYLIC_MM = 2 * 6.5 * 1.11  # wall, as water
 XCIST = [
     (203, 120, 200, "soft", 12.6),
     (203, 120, 200, "standard", 19.2),
-    (203, 120, 200, "bone", 39.6),
+    (203, 120, 200, "xcist_bone", 39.6),
     (203, 120, 200, "ramlak", 35.0),
     (203, 120, 50, "standard", 40.2),
     (203, 120, 10, "standard", 96.1),
@@ -95,7 +96,7 @@ def test_photon_starvation_clamps_noise_and_flags_image():
 
 @pytest.mark.parametrize(
     ("kernel", "frequency"),
-    [("soft", 0.276), ("standard", 0.350), ("bone", 0.492), ("lung", 0.492)],
+    [("soft", 0.276), ("standard", 0.350), ("bone", 0.550), ("lung", 0.501)],
 )
 def test_generated_ct_noise_has_unit_variance_and_kernel_specific_frequency(kernel, frequency):
     side, pixel = 256, 0.5
@@ -111,6 +112,16 @@ def test_generated_ct_noise_has_unit_variance_and_kernel_specific_frequency(kern
     assert (centres * radial).sum() / radial.sum() == pytest.approx(frequency, abs=0.015)
 
 
+def test_sharp_kernels_differ_from_standard_as_much_as_real_kernels():
+    frequencies = np.arange(1, 7) / 10
+    siemens = np.array([1.03, 1.27, 1.77, 2.62, 3.88, 5.57])  # B70f over B40f
+    philips = np.array([1.38, 2.45, 4.31, 7.08, 10.8, 15.2])  # L over B
+    standard = compute_mtf("standard", frequencies)
+    assert compute_mtf("bone", frequencies) / standard == pytest.approx(siemens, rel=0.02)
+    lung = compute_mtf("lung", frequencies) / standard
+    assert ((siemens < lung) & (lung < philips)).all()
+
+
 def test_reference_protocol_gives_documented_water_phantom_noise():
     image, radius = water(200, copies=20)
     scanner = AcquisitionSettings(kvp=120, mas=200, slice_mm=5)
@@ -124,7 +135,7 @@ def test_reference_protocol_gives_documented_water_phantom_noise():
 def test_ct_noise_scales_with_kernel_slice_thickness_dose_and_voltage():
     usual = roi_sd(AcquisitionSettings(mas=200, slice_mm=5))
     assert roi_sd(AcquisitionSettings(mas=200, slice_mm=5, kernel="bone")) / usual == pytest.approx(
-        1.95, abs=0.04
+        4.03, abs=0.04
     )
     assert roi_sd(AcquisitionSettings(mas=200, slice_mm=5, kernel="soft")) / usual == pytest.approx(
         0.65, abs=0.04

@@ -122,9 +122,9 @@ def test_acquisition_rejects_invalid_hardware_condition(wrong):
 
 def test_ct_kernel_mtf50_and_noise_frequency_match_documented_values():
     assert [compute_mtf50(kernel) for kernel in ("soft", "standard", "bone")] == pytest.approx(
-        [0.366, 0.507, 0.809], abs=0.002
+        [0.366, 0.507, 0.839], abs=0.002
     )
     assert [
         compute_mean_nps_frequency(kernel) for kernel in ("soft", "standard", "bone")
-    ] == pytest.approx([0.276, 0.350, 0.492], abs=0.003)
+    ] == pytest.approx([0.276, 0.350, 0.550], abs=0.003)
     assert compute_mtf("ramlak", torch.tensor([0.0]).numpy())[0] == 1

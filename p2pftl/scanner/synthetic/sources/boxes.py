@@ -38,7 +38,7 @@ from p2pftl.scanner.synthetic.sources.thorax import (
 if TYPE_CHECKING:
     from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 
-VERSION = "2"  # part of the file names in the cache; raise it when anatomy, physics or boxes change
+VERSION = "3"  # part of the file names in the cache; raise it when anatomy, physics or boxes change
 # smaller findings (5 mm across in a slice, 7 mm in the volume) get no box
 MIN_FINDING_MM2 = 20.0
 MIN_FINDING_MM3 = 200.0

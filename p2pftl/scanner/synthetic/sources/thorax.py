@@ -37,7 +37,7 @@ if TYPE_CHECKING:  # it imports scipy, which list_samples() does not need
     from p2pftl.scanner.synthetic.anatomy.lesions import Pathology
 
 # part of the folder names in the cache; raise it when anatomy, scanner model or file format change
-VERSION = "4"
+VERSION = "5"
 
 SyntheticTask = Literal["ggo", "nodule", "consolidation", "opacity", "opacity_type", "lesion_type"]
 TASK_CLASSES: dict[SyntheticTask, tuple[str, ...]] = {

@@ -30,7 +30,7 @@ from p2pftl.scanner.synthetic.sources.phantom_cache import (
     map_shards,
 )
 
-VERSION = "3"  # part of the file names in the cache; raise it when anatomy, physics or masks change
+VERSION = "4"  # part of the file names in the cache; raise it when anatomy, physics or masks change
 FOV_MM = 400.0  # side of all slices, so that all volumes have the same spacing
 HEIGHT_MM = 230.0  # height of all volumes above the base of the lungs; no lungs are lower
 
