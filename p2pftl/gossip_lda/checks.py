@@ -39,6 +39,7 @@ SuspectRule = Literal["name", "drop"]
 ROUNDING = 3e-7  # rounding error of float32 statistics, as a fraction of their trace
 FIXED_POINT_ROUNDING = 1e-6  # bound on the absolute rounding error of each value of a secure sum
 MAX_SQUARES = 1e30  # larger sums of squares could overflow float32 in a total
+MAX_NORMALISED_SQUARE = 1.01  # the mean square of a normalised embedding, with rounding
 LENGTH_RATIO = 16  # maximum factor between a site's mean squared embedding and the median
 VALUE_RATIO = 100  # the same for the mean square of standardised regression targets
 CAP_RATIO = 2  # maximum weight of a site, as a multiple of the median image count
@@ -61,6 +62,7 @@ class Checks:
         max_images: maximum image count by site. Sites that are not listed have no limit.
         has_study_means: whether each row is the mean embedding of a study
         has_key_slices: whether a study counts once although it has several rows
+        rescan: weight of the rescans' differences, which add one row for each image
     """
 
     shrink: float | None
@@ -68,6 +70,7 @@ class Checks:
     max_images: Mapping[str, int]
     has_study_means: bool = False
     has_key_slices: bool = False
+    rescan: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -129,8 +132,8 @@ def _check_blocks(blocks: Mapping[str, FactorRecord], checks: Checks) -> dict[st
     mean_squares = {}
     squares = {}
     for site, block in blocks.items():
-        key = block.digest, checks.has_key_slices
-        found = memoize_result(key, inspect_factor, block.factor, checks.has_key_slices)
+        key = block.digest, checks.has_key_slices, checks.rescan, checks.is_normalised
+        found = memoize_result(key, inspect_factor, block.factor, checks)
         if found.problem:
             refused[site] = found.problem
         else:
@@ -140,9 +143,7 @@ def _check_blocks(blocks: Mapping[str, FactorRecord], checks: Checks) -> dict[st
         limit = VALUE_RATIO * max(1.0, float(np.median([*squares.values()])))
         extreme = [site for site, square in squares.items() if square > limit]
         refused |= dict.fromkeys(extreme, "its target values are far from those of the other sites")
-    wrong = find_implausible_norms(
-        mean_squares, is_normalised=checks.is_normalised, has_study_means=checks.has_study_means
-    )
+    wrong = find_implausible_norms(mean_squares, checks)
     return refused | dict.fromkeys(wrong, "its trace does not fit its count")
 
 
@@ -154,18 +155,24 @@ class FactorInspection(NamedTuple):
     mean_squared_target: float = 0.0
 
 
-def inspect_factor(factor: Factor, has_key_slices: bool) -> FactorInspection:
-    """Check that images could have produced a factor. See `Checks` for `has_key_slices`."""
+def inspect_factor(factor: Factor, checks: Checks) -> FactorInspection:
+    """Check that images could have produced a factor."""
     if not all(np.isfinite(part).all() for part in (factor.counts, factor.means, factor.entries)):
         return FactorInspection("its values are not finite")
     counts = factor.counts.astype(np.float64)
     if (counts < 0).any() or (counts % 1).any() or not 0 < counts.sum() < MAX_SQUARES:
         return FactorInspection("its counts are impossible")
-    if factor.rank > counts.sum() - np.count_nonzero(counts) and not has_key_slices:
+    rows = counts.sum() * (2 if checks.rescan else 1)
+    if factor.rank > rows - np.count_nonzero(counts) and not checks.has_key_slices:
         return FactorInspection("its rank does not fit its count")
     squares = np.square(factor.unpack_rows()).sum(0)
     if squares.sum() > MAX_SQUARES:
         return FactorInspection("its values are too large")
+    if checks.rescan and checks.is_normalised:
+        # Rescans widen the limit on the trace, but they do not move the class means.
+        means = factor.means[:, :-1] if len(counts) == REGRESSION else factor.means
+        if np.square(means, dtype=np.float64).mean(1).max() > MAX_NORMALISED_SQUARE:
+            return FactorInspection("its class means are too large")
     squares /= counts.sum()
     if len(counts) == REGRESSION:
         return FactorInspection("", float(squares[:-1].mean()), float(squares[-1]))
@@ -191,21 +198,20 @@ def has_valid_scatter(block: Record, value_error: float = 0.0) -> bool:
     return True
 
 
-def find_implausible_norms(
-    mean_squares: Mapping[str, float], *, is_normalised: bool, has_study_means: bool = False
-) -> list[str]:
+def find_implausible_norms(mean_squares: Mapping[str, float], checks: Checks) -> list[str]:
     """Return the sites whose embeddings have an implausible mean squared length.
+
+    Unless embeddings are normalised, the median of at least three sites is the reference. The
+    means of studies shorten as their slices differ more.
 
     Args:
         mean_squares: by site, see `inspect_factor`
-        is_normalised: whether the network scales each embedding to a mean square of 1. Otherwise
-            the median of at least three sites is the reference.
-        has_study_means: whether the embeddings are means, which shorten as the slices differ more
     """
     usual = float(np.median([*mean_squares.values()])) if mean_squares else 1.0
-    if is_normalised:  # layers that hardly respond stay below 1
-        low = (0.5 if has_study_means else 0.9) * min(usual, 1.0)
-        high = 1.01
+    if checks.is_normalised:  # layers that hardly respond stay below 1
+        low = (0.5 if checks.has_study_means else 0.9) * min(usual, 1.0)
+        # A difference of two embeddings is at most twice as long as they are.
+        high = MAX_NORMALISED_SQUARE * (1 + 4 * checks.rescan)
     elif len(mean_squares) >= 3:
         low = usual / LENGTH_RATIO
         high = usual * LENGTH_RATIO

@@ -101,7 +101,12 @@ class Estimator:
             max_images = {name: NEGATIVE_STUDY_WEIGHT * count for name, count in max_images.items()}
         has_study_means = self.has_studies and not uses_key_slices
         checks = Checks(
-            self.penalty.shrink, self.is_normalised, max_images, has_study_means, uses_key_slices
+            self.penalty.shrink,
+            self.is_normalised,
+            max_images,
+            has_study_means,
+            uses_key_slices,
+            self.statistics.record_format.rescan,
         )
         return self.sum_accepted_records(
             records, validate_and_detect_poisoning(records, checks, suspects)

@@ -32,12 +32,21 @@ class SiteData:
 
 
 def embed_cohort(
-    network: ClassificationLearner, images: Cohort, record_format: RecordFormat
+    network: ClassificationLearner, images: Cohort, record_format: RecordFormat, rescan: float = 0.0
 ) -> list[SiteRows]:
-    """Compute each image's embedding, and pair it with its target in each block of the record."""
+    """Compute each image's embedding, and pair it with its target in each block of the record.
+
+    Args:
+        rescan: weight of the penalty on the change that a random rescan causes, or 0 for none
+    """
     embeddings = np.empty((0, record_format.width))
     if len(images):  # the backbone is frozen, so every round has the embeddings of the first
         embeddings = network.embed_images(network.initial_parameters(), images, 0)
+    differences = None
+    if rescan and len(images):
+        model = network.initial_parameters()
+        differences = network.measure_rescan_differences(model, images, 0, embeddings)
+        differences *= rescan**0.5
     values = None
     if record_format.kind == "values":
         targets = network.policy.get_targets(images, np.arange(len(images)))
@@ -45,7 +54,9 @@ def embed_cohort(
     bags = images.bags
     if bags and record_format.kind == "labels":  # in each block, class 0 lacks the label
         bags = replace(bags, pooling=replace(bags.pooling, negative=0))
+    patients = images.get_patients()
+    classes = record_format.classes
     return [
-        SiteRows(embeddings, labels, images.get_patients(), bags, record_format.classes, values)
+        SiteRows(embeddings, labels, patients, bags, classes, values, differences=differences)
         for labels in record_format.list_block_labels(images)
     ]

@@ -77,8 +77,12 @@ class LdaLearner(ExtendedLearner[ParameterExtension]):
         validation = self.base.cohort("validation", data)
 
         def build() -> tuple[Estimator, Cohort]:
-            rows = (embed_cohort(self.base, one, self.record_format) for one in (train, validation))
-            statistics = SiteStatistics(SiteData(train, *rows), self.record_format, self.limits)
+            site = SiteData(
+                train,
+                embed_cohort(self.base, train, self.record_format, self.record_format.rescan),
+                embed_cohort(self.base, validation, self.record_format),
+            )
+            statistics = SiteStatistics(site, self.record_format, self.limits)
             # The cached result refers to both cohorts, so no other object can get their IDs.
             return self.make_estimator(statistics), validation
 

@@ -96,6 +96,7 @@ class LdaHead(ParameterExtension):
         sends_factors: whether they are sent without noise and masks. Not a scenario key.
         compares_pooling: whether key slices may compete with the mean over a study. Not a scenario
             key.
+        rescan: the value of `training.rescan`. Not a scenario key.
     """
 
     shrink: Annotated[float, Interval(gt=0, le=1)] | None = None
@@ -106,6 +107,7 @@ class LdaHead(ParameterExtension):
     sends_records: bool = field(default=False, metadata={"key": False})
     sends_factors: bool = field(default=False, metadata={"key": False})
     compares_pooling: bool = field(default=False, metadata={"key": False})
+    rescan: float = field(default=0.0, metadata={"key": False})
 
     prefix = "lda."
     uses_embeddings = has_closed_form_head = True
@@ -127,6 +129,8 @@ class LdaHead(ParameterExtension):
         sums += " (a study with one label counts as one image, the mean of its slices)"
         if self.privacy:
             return f"{sums}: projected, clipped for each {self.privacy.unit}, with noise, and once"
+        if self.rescan:
+            sums += "; the products include each embedding's change under a random rescan"
         if self.compares_pooling:
             sums += (
                 "; for such studies also the same sums of single slices (all slices of negative"
@@ -178,6 +182,9 @@ class LdaHead(ParameterExtension):
         if self.privacy and self.min_patients > 1:
             leak = "members would learn whether a twin has at least min_patients patients"
             yield make_privacy_leak_conflict("knowledge.min_patients", leak, "leave it out")
+        if self.privacy and self.rescan:
+            leak = "the rescans would add unclipped terms to each patient's statistics"
+            yield make_privacy_leak_conflict("training.rescan", leak, "use model.blur: 1 instead")
         if self.privacy and self.shrink is not None:
             problem = (
                 "with privacy, the shrinkage is derived from the noise level, so it cannot be set"
@@ -198,6 +205,7 @@ class LdaHead(ParameterExtension):
             compares_pooling=scenario.sends_statistics_once and is_plain and has_key_slices,
             privacy=scenario.privacy if scenario.sends_statistics_once else None,
             kind=kind,
+            rescan=scenario.training.rescan,
             sends_factors=scenario.sends_statistics_once and is_plain,
             sends_records=scenario.sends_statistics_once,
         )
@@ -206,11 +214,15 @@ class LdaHead(ParameterExtension):
         """Return the format of the records for a model's last layer."""
         outputs, width, *_ = get_last_weight_shape(strip_extra_layout(layout))
         if not self.privacy:
+            entry_type = choose_entry_type(self.shrink)
             return RecordFormat(
-                self.kind, outputs, width, entry_type=choose_entry_type(self.shrink)
+                self.kind, outputs, width, entry_type=entry_type, rescan=self.rescan
             )
         shapes = get_noisy_statistics_shapes(outputs, count_projected_dims(width))
         return RecordFormat(self.kind, outputs, width, sum(map(math.prod, shapes)))
+
+    def equivalent_samples(self, seen: int, held: int) -> int:
+        return super().equivalent_samples(seen, 2 * held if self.rescan else held)
 
     def count_sent_values(self, shared: int, layout: ParameterLayout) -> int:
         return self.get_record_format(layout).size if self.sends_records else shared

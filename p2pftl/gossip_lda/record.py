@@ -260,6 +260,7 @@ class RecordFormat:
         width: length of an embedding
         noisy_size: number of values in a release with privacy noise, or 0 without privacy
         entry_type: the precision in which factors are sent, see `choose_entry_type`
+        rescan: weight of the rescans' differences in the scatter, see `SiteRows.differences`
     """
 
     kind: TargetKind
@@ -267,6 +268,7 @@ class RecordFormat:
     width: int
     noisy_size: int = 0
     entry_type: str = HALF
+    rescan: float = 0.0
 
     @property
     def blocks(self) -> int:
@@ -301,6 +303,8 @@ class RecordFormat:
         """Return the size of the factors of `rows` embeddings, by default the largest size."""
         if rows is None:
             rows = self.columns + self.classes
+        elif self.rescan:
+            rows *= 2
         return self.blocks * count_factor_bytes(self.classes, self.columns, rows, self.entry_type)
 
     def decode(self, values: Vector, digest: bytes = b"") -> DenseRecord:

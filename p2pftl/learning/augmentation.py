@@ -1,7 +1,8 @@
-"""Image augmentation: random shifts and flips."""
+"""Image augmentation: random shifts, flips and rescans."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +18,12 @@ if TYPE_CHECKING:
 
 Images = npt.NDArray[np.float32]
 
+# The ranges of a random rescan. Noise is a standard deviation, as a share of the window.
+BLUR_PIXELS = (0.5, 1.2)
+SHARPENING = (0.5, 2.0)
+SOFT_NOISE = (0.0, 0.01)
+SHARP_NOISE = (0.0, 0.05)
+
 
 def augment_images(
     images: Images, training_config: TrainingConfig, generator: np.random.Generator
@@ -26,6 +33,37 @@ def augment_images(
     The gap that a shift leaves is filled by repeating the edge pixels.
     """
     return ShiftsAndFlips.draw(len(images), training_config, generator).shift_and_flip(images)
+
+
+def is_sharpening(scanner: bytes) -> bool:
+    """Return whether the random scanner with this seed sharpens images, instead of blurring."""
+    return scanner[0] % 2 == 1
+
+
+def rescan_at_random(images: Images, scanners: Sequence[bytes]) -> Images:
+    """Return images [B, C, ..., H, W] in [0, 1] as random other scanners might show them.
+
+    Half of the scanners blur, and the others sharpen. All add white noise. This needs neither HU
+    nor a pixel size. The result depends only on an image's pixels and its scanner.
+
+    Args:
+        scanners: for each image, random bytes that seed its scanner
+    """
+    from scipy.ndimage import gaussian_filter
+
+    result = np.empty_like(images)
+    for image, seed, target in zip(images, scanners, result, strict=True):
+        scanner = make_generator(0, "random scanner", seed.hex())
+        sigma = scanner.uniform(*BLUR_PIXELS)
+        changed = gaussian_filter(image, [0] * (image.ndim - 2) + [sigma, sigma])
+        is_sharp = is_sharpening(seed)
+        if is_sharp:
+            changed = image + scanner.uniform(*SHARPENING) * (image - changed)
+        level = scanner.uniform(*(SHARP_NOISE if is_sharp else SOFT_NOISE))
+        noise = scanner.standard_normal(image.shape, np.float32)
+        # The batches of a custom task may exceed [0, 1].
+        target[:] = np.clip(changed + level * noise, min(0, image.min()), max(1, image.max()))
+    return result
 
 
 def call_augmentation(

@@ -75,6 +75,8 @@ class ModelSpec:
             width] in HU. If empty, every channel uses `data.window`
         crop: fraction of the image's width and height kept by a centre crop, which is then enlarged
             to full size. 0.5 suits a small, centred lesion
+        blur: standard deviation of a Gaussian blur of every input, in pixels of `data.size`. It is
+            a layer of the model. 1 hides much of the difference between CT kernels
         covariates: columns of `data.manifest` that the head receives in addition to the image, each
             with its encoding: `{range: [3, 30], log: true}` for numbers, or `{categories: [F, M]}`
         sha256: expected SHA-256 of the initial weights file. Any other file is refused. A run
@@ -92,6 +94,7 @@ class ModelSpec:
         default=(), kw_only=True
     )
     crop: Annotated[float, Interval(ge=0.1, le=1)] = field(default=1.0, kw_only=True)
+    blur: Annotated[float, Interval(ge=0, le=5)] = field(default=0.0, kw_only=True)
     covariates: dict[str, Covariate] = field(default_factory=dict, kw_only=True, hash=False)
     sha256: str | None = field(default=None, kw_only=True)
     volume_slices: int = field(default=0, kw_only=True, metadata={"key": False})
@@ -352,6 +355,10 @@ class TrainingConfig(Component):
         shift: maximum random shift of an image in each direction, in pixels. A new shift is drawn
             each time the image is used
         flip: whether to mirror images left to right at random, half of the time
+        rescan: weight of a randomly blurred or sharpened, noisier copy of each training image,
+            relative to the image. It makes a model depend less on the scanner. Use 1, or 4 if
+            scanner and label are confounded. A closed-form head is penalised for scoring the copy
+            differently, and trained models use it as augmentation. 0 turns it off
         views: number of fixed augmentations per image. Epoch e of round r uses number (r + e) mod
             views, so the output of frozen layers can be cached. null draws a new augmentation each
             time
@@ -359,7 +366,7 @@ class TrainingConfig(Component):
             adding the log of the twin's class frequencies to the logits (balanced softmax, Ren et
             al. 2020, eq. 4). FILE:FUNCTION replaces the task's loss, and is called with the outputs
             and targets of a batch
-        augment: a custom augmentation as FILE:FUNCTION, applied after `shift` and `flip`. It
+        augment: a custom augmentation as FILE:FUNCTION, applied after the built-in ones. It
             receives the images and targets of a batch and a random generator, and returns new
             images and targets
         optimizer_args: further arguments of the torch.optim class, such as betas or nesterov
@@ -389,6 +396,7 @@ class TrainingConfig(Component):
     seconds_per_sample: Annotated[float, Gt(0), Le(86_400)] = 0.05
     shift: Annotated[int, Interval(ge=0, le=64)] = 0
     flip: bool = False
+    rescan: Annotated[float, Interval(ge=0, le=10)] = field(default=0.0, kw_only=True)
     views: Annotated[int, Interval(ge=1, le=1000)] | None = None
     loss: Annotated[str | UserFunction, FunctionOrName(("cross_entropy", "balanced"))] = (
         "cross_entropy"

@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -23,7 +23,7 @@ from torch import Tensor
 from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.core.utils.progress import track_activity, track_items
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.augmentation import ShiftsAndFlips
+from p2pftl.learning.augmentation import ShiftsAndFlips, rescan_at_random
 from p2pftl.learning.config import FeatureCache
 from p2pftl.learning.feature_store import ENTRY_BYTES, CacheStats, DiskStore, MemoryStore
 from p2pftl.learning.networks.covariates import attach_covariates, split_covariates
@@ -45,18 +45,25 @@ class AugmentedView:
     Attributes:
         moves: shift and flip of each image
         name: distinguishes this view from the cohort's other views
+        scanners: the seed of each image's random rescan, or empty for no rescan
     """
 
     cohort: Cohort
     moves: ShiftsAndFlips | None = None
     name: Hashable = None
+    scanners: Sequence[bytes] = ()
+
+    def __len__(self) -> int:
+        return len(self.cohort)
 
     def read_images(self, rows: Rows) -> Tensor:
         """Return images [B, 1, ...], float32 in [0, 1]."""
         images = self.cohort.images(rows)
-        return torch.from_numpy(
-            self.moves.select_rows(rows).shift_and_flip(images) if self.moves else images
-        )
+        if self.moves:
+            images = self.moves.select_rows(rows).shift_and_flip(images)
+        if self.scanners:
+            images = rescan_at_random(images, [self.scanners[row] for row in rows])
+        return torch.from_numpy(images)
 
 
 class CachedFeatures:
@@ -112,6 +119,14 @@ class CachedFeatures:
             self._image_keys[key] = [digest for part in parts for digest in _hash_images(part)]
             weakref.finalize(view.cohort, self._image_keys.pop, key, None)
         return self._image_keys[key]
+
+    def rescan_view(self, view: AugmentedView) -> AugmentedView:
+        """Return a view with one random rescan of each image of `view`.
+
+        Only an image's own pixels seed its rescan. Two versions of a site's statistics therefore
+        differ only by the images that came or went, which `min_patients` relies on.
+        """
+        return replace(view, name=("rescan", view.name), scanners=self.list_keys(view))
 
     @torch.no_grad()
     def compute_example_features(self, depth: int, shape: tuple[int, ...]) -> Tensor:

@@ -60,7 +60,7 @@ class ClassificationScores(TypedDict):
 
 @torch.no_grad()
 def iterate_logits(
-    features: CachedFeatures, vector: Vector, cohort: Cohort, frozen: int = 0
+    features: CachedFeatures, vector: Vector, cohort: Cohort | AugmentedView, frozen: int = 0
 ) -> Iterator[Tensor]:
     """Yield the logits [B, classes] of the model `vector` for a cohort, batch by batch, on the CPU.
 
@@ -75,7 +75,9 @@ def iterate_logits(
 
 @torch.no_grad()
 def iterate_outputs(
-    layers: FrozenLayers, cohort: Cohort, batches: Iterable[npt.NDArray[np.int64]] = ()
+    layers: FrozenLayers,
+    cohort: Cohort | AugmentedView,
+    batches: Iterable[npt.NDArray[np.int64]] = (),
 ) -> Iterator[Tensor]:
     """Yield a loaded, frozen network's outputs for a cohort, batch by batch, on the CPU.
 
@@ -83,9 +85,10 @@ def iterate_outputs(
         batches: the rows of each batch; by default all, in order
     """
     network = layers.cache.network
-    rows = np.arange(len(cohort))
-    batches = batches or (rows[part] for part in cohort.split_for_inference())
-    for features in layers.iterate_features(AugmentedView(cohort), batches):
+    view = cohort if isinstance(cohort, AugmentedView) else AugmentedView(cohort)
+    rows = np.arange(len(view))
+    batches = batches or (rows[part] for part in view.cohort.split_for_inference())
+    for features in layers.iterate_features(view, batches):
         yield network.forward_from(features, layers.depth).cpu()
 
 

@@ -106,7 +106,7 @@ def _list_unused_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str
         yield ("transfer.standardise",), "no head is trained on pretrained features"
     training = scenario.training
     if scenario.task.is_classifier and not (training.shift or training.flip or training.augment):
-        yield ("training.views",), "the images are not augmented"
+        yield ("training.views",), "the images are neither shifted nor flipped"
 
 
 def _list_keys_that_need_exchange(scenario: Scenario) -> Iterator[str]:

@@ -21,24 +21,13 @@ from p2pftl.gossip_lda.record import FactorRecord, RecordFormat, add_records
 from p2pftl.learning.lda.class_statistics import REGRESSION
 from p2pftl.learning.lda.ridge import Penalty, Ridge
 from p2pftl.learning.lda.site_rows import SiteRows, compute_held_out_scores
+from tests.support.policies.lda_rows import WIDTH, draw_rows, make_record
 
-WIDTH = 40
 FORMATS = {
     REGRESSION: RecordFormat("values", 1, WIDTH),
     2: RecordFormat("classes", 2, WIDTH),
     3: RecordFormat("classes", 3, WIDTH),
 }
-
-
-def draw_rows(classes: int = 2, count: int = 12, seed: int = 0) -> SiteRows:
-    labels = np.arange(count) % classes
-    embeddings = np.random.default_rng(seed).normal(size=(count, WIDTH)) + labels[:, None] / 2
-    values = embeddings[:, :5].sum(1, keepdims=True) if classes == REGRESSION else None
-    return SiteRows(embeddings, labels, np.arange(count) // 2, None, classes, values)
-
-
-def make_record(rows: SiteRows) -> FactorRecord:
-    return FactorRecord.from_rows((rows, rows.mask_usable_rows()))
 
 
 def encode(rows: SiteRows) -> np.ndarray:

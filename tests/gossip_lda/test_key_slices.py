@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -22,50 +21,18 @@ from p2pftl.gossip_lda.estimator import Estimator
 from p2pftl.gossip_lda.key_slices.statistics import use_key_slices
 from p2pftl.gossip_lda.policy import LdaHead
 from p2pftl.learning.config import TrainingConfig
-from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import get_class_counts, unpack_statistics
 from p2pftl.learning.lda.key_slices import measure_logit_offsets, select_key_slices
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
-from p2pftl.learning.transfer import Head, Phase
-from tests.support.learning.classifiers import build_classifier, flatten_module
-from tests.support.policies.lda_sites import build_lda_learner
-
-SLICES, SIDE = 20, 4
-DATA = CurrentData()
-
-
-def draw_studies(patients: Iterable[int], finding: int = 100) -> Cohort:
-    """Return noise; patients with odd numbers have a brighter corner in slice 3."""
-    numbers = np.array([*patients])
-    shape = SLICES, SIDE, SIDE
-    pixels = np.stack([np.random.default_rng(k).integers(0, 100, shape) for k in numbers])
-    pixels[numbers % 2 == 1, 3, 0, :2] += finding
-    owners = numbers.repeat(SLICES)
-    bags = Bags("study", owners, owners, Pooling(0.05, negative=0))
-    flat = pixels.reshape(-1, SIDE, SIDE).astype(np.uint8)
-    return Cohort(flat, owners % 2, "grey", patients=owners, bags=bags)
-
-
-def build_learner(cohort: Cohort, *layers: nn.Module) -> Any:
-    torch.manual_seed(0)
-    body = nn.Sequential(nn.Flatten(), nn.Linear(SIDE**2, SIDE**2), *layers)
-    module = nn.Sequential(body, nn.Linear(SIDE**2, 2))
-    model = flatten_module(module, torch.zeros(2, 1, SIDE, SIDE), ("0", "1"))
-    fields = (
-        model,
-        model.to_vector(),
-        {"train": cohort, "validation": cohort},
-        TrainingConfig(),
-        Head(),
-        1,
-        2,
-    )
-    return build_classifier("ct-01", *fields)
-
-
-def build_estimator(cohort: Cohort, policy: LdaHead, **setup: Any) -> Estimator:
-    return build_lda_learner(build_learner(cohort), policy, **setup).get_estimator(DATA)
+from p2pftl.learning.transfer import Phase
+from tests.support.policies.tiny_studies import (
+    SIDE,
+    SLICES,
+    build_estimator,
+    build_learner,
+    draw_studies,
+)
 
 
 def build_candidates(cohort: Cohort, min_patients: int = 1, **setup: Any) -> list[Estimator]:

@@ -68,6 +68,7 @@ CHANGES = {
     "training.seconds_per_sample": "1",
     "training.shift": "2",
     "training.flip": "true",
+    "training.rescan": "1",
     "training.views": "2",
     "training.loss": "balanced",
     "training.augment": "darken:darken",

@@ -61,7 +61,7 @@ class CandidatePatients:
         task = self.task
         network = self.task.model
         training_config = replace(
-            task.training_config, shift=0, flip=False, augment=None, views=None
+            task.training_config, shift=0, flip=False, rescan=0.0, augment=None, views=None
         )
         objective = task.make_objective(
             task.cohorts["train"], training_config, (task.seed, task.name, 0)

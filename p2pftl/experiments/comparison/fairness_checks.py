@@ -119,6 +119,7 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
         settings={
             **{f"task.{key}": value for key, value in settings.items() if key not in initial},
             "training.loss": training.loss,
+            "training.rescan": training.rescan,
             "duration": f"{scenario.duration:.10g} s" if scenario.duration else "null",
             # Fine-tuning has no effect if the twins exchange nothing.
             **({"fine_tune": scenario.fine_tune} if exchanges else {}),

@@ -262,7 +262,7 @@ def load_model(
     card, tensors = read_model_file(path)
     validate_model_card(card, str(path))
     if network:
-        kept = card["model"].keys() & {"layers", "mean", "std", "output", "windows", "crop"}
+        kept = card["model"].keys() & {"layers", "mean", "std", "output", "windows", "crop", "blur"}
         card["model"] = {**{key: card["model"][key] for key in kept}, **network}
     size = card["input"]["size"] or 0
     folder = _find_code_folder(path)

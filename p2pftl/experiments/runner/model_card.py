@@ -189,7 +189,7 @@ def _name_torchvision_call(plan: Plan) -> dict[str, object] | None:
     arguments = {"num_classes": len(plan.catalogue.classes)}
     task = plan.scenario.task
     has_other_layers = task.describe_network() or task.output_names != ("outputs",)
-    if has_other_layers or model.windows or model.crop < 1:
+    if has_other_layers or model.windows or model.crop < 1 or model.blur:
         return None
     if isinstance(model, CustomModelSpec):
         package, _, name = model.backbone.partition(":")

@@ -75,7 +75,7 @@ def extrapolate_to_full_run(
     # Every actor needs the features of the test images. On disk, later actors find them.
     has_disk_cache = find_feature_folder(scenario.model, scenario.feature_cache) is not None
     test_passes = 1 if has_disk_cache else len(workers) / parallel
-    views = scenario.training.views or 1
+    views = (scenario.training.views or 1) * (2 if scenario.training.rescan else 1)
     own = {name: views * len(one.train) + len(one.validation) for name, one in plan.shards.items()}
     test_images = max(len(shard.test) for shard in plan.shards.values())
     images = estimate_seconds_per_core(own) + test_passes * (

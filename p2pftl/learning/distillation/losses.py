@@ -13,7 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.distillation.interfaces import Student, count_equal_groups
-from p2pftl.learning.feature_cache import CachedFeatures
+from p2pftl.learning.feature_cache import AugmentedView, CachedFeatures
 from p2pftl.learning.interfaces import Batch, DistillationLoss, TrainingDiverged
 from p2pftl.learning.metrics import iterate_logits, join_batches
 from p2pftl.learning.networks.deep_supervision import get_main_output
@@ -141,7 +141,7 @@ class PeerModel:
 
 
 def compute_embeddings(
-    features: CachedFeatures, vector: Vector, cohort: Cohort, frozen: int = 0
+    features: CachedFeatures, vector: Vector, cohort: Cohort | AugmentedView, frozen: int = 0
 ) -> npt.NDArray[np.float64]:
     """Return the embeddings [images, width] of a cohort. See `iterate_logits` for the arguments."""
     hook = EmbeddingHook(features.network)

@@ -122,6 +122,11 @@ class Ridge:
         intercept = np.full(len(embeddings), solution.counts.sum() ** -0.5)
         return np.column_stack((whitened, intercept))
 
+    def whiten_differences(self, differences: Floats) -> Floats:
+        """Map differences of embeddings [N, width] to those of `whiten_embeddings`."""
+        _, solver = _factorise_and_solve(self)
+        return np.column_stack((solver.whiten(differences), np.zeros(len(differences))))
+
 
 @dataclass(frozen=True, eq=False)
 class RidgeSolution:

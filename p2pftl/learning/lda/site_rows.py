@@ -50,6 +50,10 @@ class SiteRows:
         classes: number of classes, or `REGRESSION`
         values: standardised regression targets [N, 1], or None
         weights: number of times that each row counts if it is fitted, [N]. None means once.
+        differences: the change d of each embedding under a rescan, times the root of its weight,
+            [N, width]. Each d is a further row with the target 0 and no intercept. It adds d d^T
+            to the scatter, which penalises a head for scoring the rescan differently (Schölkopf
+            et al. 1998, "Prior knowledge in support vector kernels").
     """
 
     embeddings: Floats
@@ -59,6 +63,7 @@ class SiteRows:
     classes: int
     values: Floats | None = None
     weights: Floats | None = None
+    differences: Floats | None = None
 
     @property
     def targets(self) -> Floats:
@@ -85,6 +90,7 @@ class SiteRows:
             bags=self.bags.select(np.flatnonzero(mask)) if self.bags else None,
             values=None if self.values is None else self.values[mask],
             weights=None if self.weights is None else self.weights[mask],
+            differences=None if self.differences is None else self.differences[mask],
         )
 
     def average_bags(self) -> SiteRows:
@@ -97,7 +103,10 @@ class SiteRows:
         first = self.bags.first_rows
         means = self.bags.average(self.embeddings)
         values = None if self.values is None else self.values[first]
-        return SiteRows(means, self.labels[first], self.patients[first], None, self.classes, values)
+        rows = SiteRows(means, self.labels[first], self.patients[first], None, self.classes, values)
+        if self.differences is None:
+            return rows
+        return replace(rows, differences=self.bags.average(self.differences))
 
     def weigh_key_slices(self, is_key: RowMask) -> SiteRows:
         """Attach sample weights for fitting a head to the most suspicious slices of each study.
@@ -125,11 +134,18 @@ class SiteRows:
     def compute_factor(self, mask: RowMask) -> Factor:
         """Compute the same statistics as `compute_statistics`, with the scatter as a factor."""
         known = mask & (self.labels != UNKNOWN)
-        return compute_factor(self._compute_moments(known), known.sum())
+        rows_per_image = 1 if self.differences is None else 2
+        return compute_factor(self._compute_moments(known), rows_per_image * known.sum())
 
     def _compute_moments(self, mask: RowMask) -> Moments:
         rows = self.embeddings if self.values is None else np.hstack((self.embeddings, self.values))
-        return compute_moments(rows, self.labels, self.classes, mask, self.weights)
+        selection = self.labels, self.classes, mask, self.weights
+        sums, products, counts = compute_moments(rows, *selection)
+        if self.differences is not None:
+            width = self.differences.shape[1]
+            _, penalty, _ = compute_moments(self.differences, *selection)
+            products[:width, :width] += penalty
+        return sums, products, counts
 
     def count_patients(self) -> Floats:
         """Count the patients of each class, [classes]."""
@@ -207,7 +223,8 @@ def compute_held_out_scores(
     """Compute a ridge regression's leave-one-patient-out predictions in closed form.
 
     With the hat matrix H and the residuals e, a patient's held-out residuals are exactly
-    (I - H_pp)^-1 e_p, for a fixed penalty. Only the blocks H_pp are formed.
+    (I - H_pp)^-1 e_p, for a fixed penalty. Only the blocks H_pp are formed. A patient's
+    `differences` are left out with the patient.
 
     Args:
         ridge: a problem that has a solution
@@ -228,13 +245,22 @@ def compute_held_out_scores(
     step = max(1, _CHUNK_ROWS * len(patients) // max(len(scores), 1))
     for start in range(0, len(patients), step):
         chunk = patients[start : start + step]
-        whitened = ridge.whiten_embeddings(rows.embeddings[np.concatenate(chunk)]) * weight**0.5
-        ends = np.cumsum([len(own) for own in chunk])
-        for own, points in zip(chunk, np.split(whitened, ends[:-1]), strict=True):
+        members = np.concatenate(chunk)
+        # The first axis has the images, and then their differences if there are any.
+        whitened = ridge.whiten_embeddings(rows.embeddings[members])[None]
+        errors = residuals[members][None]
+        if rows.differences is not None:
+            differences = rows.differences[members]
+            whitened = np.stack((*whitened, ridge.whiten_differences(differences)))
+            errors = np.stack((*errors, -roots[members] * (differences @ solution.coefficients)))
+        ends = np.cumsum([len(own) for own in chunk])[:-1]
+        parts = np.split(whitened * weight**0.5, ends, 1), np.split(errors, ends, 1)
+        for own, points, own_errors in zip(chunk, *parts, strict=True):
             fitted = is_fitted[own]
             if weight * (counts[own].sum() + 0.5) < solution.counts.sum():  # other patients remain
-                weighted = (roots[own] * points)[fitted]
-                scores[own] -= points @ _compute_influence(weighted, residuals[own[fitted]])
+                weighted = np.concatenate((roots[own] * points)[:, fitted])
+                influence = _compute_influence(weighted, np.concatenate(own_errors[:, fitted]))
+                scores[own] -= points[0] @ influence
     return scores
 
 

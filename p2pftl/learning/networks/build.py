@@ -24,7 +24,7 @@ from p2pftl.learning.networks.custom_model import (
 )
 from p2pftl.learning.networks.deep_supervision import select_and_upsample_outputs
 from p2pftl.learning.networks.flat_module import CPU_FP32, FlatModule
-from p2pftl.learning.networks.inputs import CentreCrop, CtWindowChannels, Normalise
+from p2pftl.learning.networks.inputs import CentreCrop, CtWindowChannels, GaussianBlur, Normalise
 from p2pftl.learning.networks.precision import resolve_compute
 from p2pftl.learning.networks.pretrained.network import build_pretrained_network
 from p2pftl.learning.networks.standardised_head import standardise_head
@@ -184,6 +184,8 @@ class NetworkBuilder:
         preprocess = self._add_windows(module.float(), preprocess)
         if margin := self.spec.compute_crop_margin(self.example.shape[-1]):
             preprocess = nn.Sequential(CentreCrop(margin), preprocess or nn.Identity())
+        if self.spec.blur:
+            preprocess = nn.Sequential(GaussianBlur(self.spec.blur), preprocess or nn.Identity())
         if self.spec.covariates:
             widen_head(module, self.spec.covariate_width, self.spec.image_channels)
         structure = self._prepare_module(module, preprocess, select, name)

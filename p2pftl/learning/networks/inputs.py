@@ -1,12 +1,13 @@
-"""Preprocessing layers: normalisation, centre crop and CT windows."""
+"""Preprocessing layers: normalisation, blur, centre crop and CT windows."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import interpolate
+from torch.nn.functional import interpolate, pad
 
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
@@ -37,6 +38,25 @@ class Normalise(nn.Module):
             name: [round(value, 7) for value in values.tolist()]
             for name, values in self.named_buffers()
         }
+
+
+class GaussianBlur(nn.Module):
+    """Blurs each slice of images [B, C, ..., H, W] by `sigma` pixels, repeating the edge pixels."""
+
+    def __init__(self, sigma: float) -> None:
+        super().__init__()
+        self.radius = round(3 * sigma)
+        taps = [math.exp(-0.5 * (x / sigma) ** 2) for x in range(-self.radius, self.radius + 1)]
+        self.taps = [tap / sum(taps) for tap in taps]
+
+    def forward(self, images: Tensor) -> Tensor:
+        planes = pad(images.flatten(1, -3), [self.radius] * 4, mode="replicate")
+        # Under bfloat16, a convolution would round the CT numbers before the windows apply.
+        for axis in (-2, -1):
+            side = images.shape[axis]
+            terms = (tap * planes.narrow(axis, k, side) for k, tap in enumerate(self.taps))
+            planes = sum(terms, next(terms))
+        return planes.reshape(images.shape)
 
 
 class CentreCrop(nn.Module):

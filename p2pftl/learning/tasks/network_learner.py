@@ -23,6 +23,7 @@ from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, get_policy_file, 
 from p2pftl.core.utils.optional import suggest_install
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.cohort import Cohort
+from p2pftl.learning.augmentation import is_sharpening
 from p2pftl.learning.config import (
     ComputeSettings,
     CustomModelSpec,
@@ -35,7 +36,7 @@ from p2pftl.learning.config import (
 from p2pftl.learning.distillation.extension import ParameterExtension
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
 from p2pftl.learning.distillation.losses import compute_embeddings, train_with_distillation
-from p2pftl.learning.feature_cache import CachedFeatures
+from p2pftl.learning.feature_cache import AugmentedView, CachedFeatures
 from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
@@ -323,6 +324,19 @@ class NetworkLearner(Learner):
     def embed_images(self, vector: Vector, cohort: Cohort, round: int) -> npt.NDArray[np.float64]:
         """Return the embeddings [N, width]; outputs of layers frozen in `round` may be cached."""
         return compute_embeddings(self.cache, vector, cohort, self.count_cacheable_groups(round))
+
+    def measure_rescan_differences(
+        self, vector: Vector, cohort: Cohort, round: int, embeddings: npt.NDArray[np.float64]
+    ) -> npt.NDArray[np.float64]:
+        """Return how a cohort's `embeddings` [N, width] differ from those of its random rescans.
+
+        A difference is the sharper minus the softer one, so that a study's do not cancel.
+        """
+        view = self.cache.rescan_view(AugmentedView(cohort))
+        changes = compute_embeddings(self.cache, vector, view, self.count_cacheable_groups(round))
+        changes -= embeddings
+        changes[[not is_sharpening(scanner) for scanner in view.scanners]] *= -1
+        return changes
 
     @torch.no_grad()
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:

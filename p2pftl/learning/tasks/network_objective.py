@@ -13,7 +13,7 @@ from torch import Tensor
 
 from p2pftl.core.plugins.policy_files import UserFunction
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.learning.augmentation import ShiftsAndFlips, call_augmentation
+from p2pftl.learning.augmentation import ShiftsAndFlips, call_augmentation, rescan_at_random
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.feature_cache import AugmentedView, CachedFeatures
 from p2pftl.learning.interfaces import Batch
@@ -49,6 +49,7 @@ class NetworkObjective(Objective):
         self._takes_images = type(self.policy).make_batch is NetworkPolicy.make_batch
         self._layers = self.features.wrap_frozen_layers(0)
         self._view: AugmentedView | None = None
+        self._rescanned: AugmentedView | None = None
 
     def __len__(self) -> int:
         return len(self.cohort)
@@ -75,28 +76,48 @@ class NetworkObjective(Objective):
         else:
             return
         self._layers.prefetch(self._view)
+        if training_config.rescan:
+            self._rescanned = self.features.rescan_view(self._view)
+            self._layers.prefetch(self._rescanned)
 
     def make_batch(self, rows: RowIndices, step: int) -> Batch:
         layers = self._layers
         (seed, twin, round) = self.key
         if self._view is not None:
             inputs = layers.read_features(self._view, rows)
+            if self._rescanned and (chosen := self._choose_rescans(len(rows), step)):
+                inputs[chosen] = layers.read_features(self._rescanned, rows[chosen])
             targets = self.policy.get_targets(self.cohort, rows)
         else:
             generator = make_generator(seed, "augment", twin, round, step)
             batch = self.policy.make_batch(self.cohort, rows, self.training_config, generator)
             inputs = batch.inputs
             targets = batch.targets
+            if chosen := self._choose_rescans(len(inputs), step):
+                scanners = [generator.bytes(8) for _ in chosen]
+                inputs = inputs.clone()  # a task's targets may be the same tensor
+                inputs[chosen] = torch.from_numpy(
+                    rescan_at_random(inputs[chosen].numpy(), scanners)
+                )
             if (augment := self.training_config.augment) is not None:
                 inputs, targets = call_augmentation(augment, inputs, targets, self.key, step)
             if self.network.covariates:
                 inputs = attach_covariates(inputs, self.cohort.covariates[rows])
             inputs = (
                 layers.compute_features(inputs)
-                if self._augments
+                if self._augments or self.training_config.rescan
                 else layers.get_or_compute_features(inputs)
             )
         return Batch(inputs, move_tensors(targets, self.network.device), layers.depth)
+
+    def _choose_rescans(self, count: int, step: int) -> list[int]:
+        """Choose the positions in a batch of `count` images that show a rescan instead."""
+        weight = self.training_config.rescan
+        if not weight:
+            return []
+        (seed, twin, round) = self.key
+        draws = make_generator(seed, "choose rescans", twin, round, step).random(count)
+        return [k for k in range(count) if draws[k] < weight / (1 + weight)]
 
     def compute_outputs(self, batch: Batch) -> Any:
         # With batch size 1, batch statistics would normalise away the image's brightness.

@@ -172,6 +172,7 @@ def test_consent_screen_describes_secure_aggregation_messages(
         {"evaluate": {"subgroups": ["hiv"]}},
         {"model": {"covariates": {"hiv": {"range": [0, 1]}}}},
         {"model": {"crop": 0.5}},
+        {"model": {"blur": 1}},
     ],
     ids=str,
 )

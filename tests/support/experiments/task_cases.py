@@ -44,6 +44,8 @@ CASES: dict[str, dict[str, Any]] = {
     "head": {"transfer": "head"},
     "head-of-all-depths": {"transfer": "head", "model": {"embedding": "all"}},
     "centre-crop": {"model": {"crop": 0.5}},
+    "blur": {"model": {"blur": 1}},
+    "rescans": {"transfer": "head", "training": SGD | {"rescan": 1}},
     "head-uncached": {"transfer": "head", "feature_cache": {"memory": 0}},
     "pretrained-head": {"model": "./tiny", "transfer": "head"},
     "pretrained-lora": {"model": "./tiny", "transfer": "lora", "training": ADAM},

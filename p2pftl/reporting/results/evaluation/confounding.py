@@ -63,7 +63,8 @@ class SiteConfounding:
         if self.is_inseparable:
             yield (
                 f"{codes.SITE_CONFOUNDED} disease and site cannot be told apart, as no site has"
-                " patients both with and without it; add such patients"
+                " patients both with and without it; add such patients (training.rescan only"
+                " reduces the effect of unlike scanners)"
             )
         elif self.site_alone > MAX_SITE_ALONE or (self.site_share or 0.0) > MAX_SITE_SHARE:
             cause = f"the site alone predicts the label with AUROC {self.site_alone:.2f}"
@@ -71,7 +72,8 @@ class SiteConfounding:
                 cause = f"its site share is {self.site_share:.2f}"
             yield (
                 f"{codes.SITE_CONFOUNDED} the model may learn the site instead of the disease:"
-                f" {cause}; judge it within sites, or at a site that was left out"
+                f" {cause}; judge it within sites, or at a site that was left out; if the"
+                " scanners differ, training.rescan can reduce this"
             )
 
 

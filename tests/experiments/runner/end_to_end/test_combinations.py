@@ -8,14 +8,14 @@ from typing import Any
 
 import numpy as np
 import pytest
-from safetensors.numpy import load
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.events import TrainingRejected
 from p2pftl.scenario.load import load_scenario
-from tests.support.experiments.task_cases import BASE, CASES, SGD, predict, write_new_image
-from tests.support.runs import CliResult, run_locally, write_scenario
+from tests.support.experiments.task_cases import BASE, CASES, predict, write_new_image
+from tests.support.experiments.task_runs import read_weights, train
+from tests.support.runs import write_scenario
 from tests.support.textbook import EXAMPLES
 
 CUSTOM_TASK = """
@@ -29,19 +29,6 @@ class Custom(Classification):
     def build_task(self, setup):
         return self.build_learner(setup)
 """
-
-
-def train(folder: Path, task: str, **changes: Any) -> CliResult:
-    settings = CASES[task] | {"training": SGD} | changes
-    folder.mkdir(exist_ok=True)
-    result = run_locally(write_scenario(folder, BASE, **settings), "-q", out=folder / "run")
-    assert result.code == 0, result.out + result.err
-    return result
-
-
-def read_weights(result: CliResult) -> np.ndarray:
-    tensors = load((result.folder / "models/ct-01.safetensors").read_bytes())
-    return np.concatenate([tensors[name].ravel() for name in sorted(tensors)])
 
 
 @pytest.mark.slow_after_first
