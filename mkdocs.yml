@@ -105,6 +105,7 @@ nav:
       - results/quickstart.md
       - results/starter.md
       - results/scanner-twins.md
+      - results/kernels.md
       - results/radiographs.md
       - results/detection.md
       - results/universal.md
