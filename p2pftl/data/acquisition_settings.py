@@ -17,6 +17,9 @@ MAX_PITCH = 2.0
 # and caches made without them stay valid.
 OPTIONAL_SETTINGS = ("pitch", "modulation", "reference_mm", "phantom_mm")
 
+Voltage = Annotated[float, Interval(ge=70, le=140)]
+Thickness = Annotated[float, Interval(ge=0.5, le=10)]
+
 
 @dataclass(frozen=True)
 class AcquisitionSettings:
@@ -42,10 +45,10 @@ class AcquisitionSettings:
 
     vendor: Literal["SIEMENS", "GE", "PHILIPS", "TOSHIBA"] = "SIEMENS"
     kernel: str = "standard"
-    kvp: Annotated[float, Interval(ge=70, le=140)] = 120.0
+    kvp: Voltage = 120.0
     mas: Annotated[float, Gt(0), Le(1000)] = 100.0
     dose: Annotated[float, Gt(0), Le(10)] = 1.0
-    slice_mm: Annotated[float, Interval(ge=0.5, le=10)] = 1.5
+    slice_mm: Thickness = 1.5
     hu_offset: Annotated[float, Interval(ge=-200, le=200)] = 0.0
     speed: Annotated[float, Ge(0.001), Le(1000)] = 1.0
     pitch: Annotated[float, Interval(ge=MIN_PITCH, le=MAX_PITCH)] = 1.0
@@ -89,3 +92,32 @@ class AcquisitionSettings:
             for name, value in values.items()
             if value != getattr(AcquisitionSettings, name)
         }
+
+
+@dataclass(frozen=True)
+class TwinScanner(AcquisitionSettings):
+    """The scanner of one twin.
+
+    Synthetic images are simulated with all its settings. In a simulation, stored images are
+    rescanned with `kernel`, `dose` and `hu_offset`.
+
+    Attributes:
+        kernel: reconstruction kernel: soft, standard, lung, bone, or a name in `kernels`. null
+            means standard, but stored images keep their own.
+        kvp: tube voltage in kV. null means 120, but stored images keep their own.
+        dose: relative dose, by which `mas` or the dose of stored images is multiplied
+        slice_mm: slice thickness in mm. null means 1.5, but stored images keep their own.
+        rescan: false if the settings only describe the scanner from which the stored images come,
+            and must not change them
+    """
+
+    kernel: str | None = None  # type: ignore[assignment]
+    kvp: Voltage | None = None  # type: ignore[assignment]
+    slice_mm: Thickness | None = None  # type: ignore[assignment]
+    rescan: bool = True
+
+    def resolve(self, kernels: Mapping[str, Kernel]) -> AcquisitionSettings:
+        """Return the settings of the simulated scanner, with defaults for those not given."""
+        given = {name: value for name, value in vars(self).items() if value is not None}
+        del given["rescan"]
+        return AcquisitionSettings(**given | {"kernels": kernels})

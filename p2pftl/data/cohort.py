@@ -23,6 +23,8 @@ from p2pftl.data.cache.decode_cache import DecodeCache
 from p2pftl.data.colour import RGB_CHANNELS
 from p2pftl.data.columns import NO_COLUMNS, Columns
 from p2pftl.data.contrast import REFERENCE_KV
+from p2pftl.data.kernel_table import BuiltInKernel
+from p2pftl.data.stored_scan import Rescanner, StoredScan
 
 ProgressCallback = Callable[[int, int], None]
 """Called with the number of finished items and their total."""
@@ -56,6 +58,7 @@ class Sample:
         site: value of the manifest column `site`, or ""
         covariates: additional inputs of the head, see `Columns.encode_row`
         subgroups: values of the manifest columns named in `Columns.subgroups`
+        rescan: the change of scan settings with which the image is read, or None
     """
 
     file: str
@@ -72,6 +75,7 @@ class Sample:
     site: str = field(default="", kw_only=True, compare=False)
     covariates: tuple[float, ...] = field(default=(), kw_only=True, compare=False, repr=False)
     subgroups: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
+    rescan: Rescanner | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     @property
     def class_labels(self) -> tuple[int, ...]:
@@ -478,6 +482,25 @@ class DataSource(Component, ABC):
             kvp: tube voltage in kV, on which the CT numbers of iodine and bone depend
         """
         return None
+
+    @property
+    def declared_scan(self) -> StoredScan | None:
+        """The scan settings that the scenario declares; None if `read` ignores `Sample.rescan`."""
+        return None
+
+    @property
+    def can_rescan(self) -> bool:
+        """Whether `read` applies `Sample.rescan`, and the images have known CT numbers."""
+        declared = self.declared_scan
+        return declared is not None and (not self.is_grey or declared.hu_window is not None)
+
+    def list_stored_scans(self, samples: Sequence[Sample]) -> list[StoredScan]:
+        """Return the scan settings that the files or the table record for each sample."""
+        return [StoredScan(slice_mm=sample.slice_mm or None) for sample in samples]
+
+    def get_kernel_groups(self) -> Mapping[str, BuiltInKernel]:
+        """Return the groups that the scenario declares for kernel names in the files."""
+        return {}
 
     def describe_preprocessing(self) -> dict[str, object]:
         """Return the settings that `p2pftl predict` needs to read new files in the same way.

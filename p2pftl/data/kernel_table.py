@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Annotated, Literal, get_args
 
@@ -16,6 +16,8 @@ BuiltInKernel = Literal["soft", "standard", "lung", "bone"]
 BUILT_IN_KERNELS: tuple[BuiltInKernel, ...] = get_args(BuiltInKernel)
 Mtf = tuple[tuple[Annotated[float, Gt(0)], Annotated[float, Interval(ge=0, le=3)]], ...]
 """Points (frequency in 1/mm, modulation transfer) that follow the implicit point (0, 1)."""
+Gain = tuple[tuple[Annotated[float, Gt(0)], Annotated[float, Interval(ge=0, le=1000)]], ...]
+"""Points (frequency in 1/mm, ratio of two kernels' MTFs) that follow the implicit point (0, 1)."""
 KernelCurve = str | Mtf
 """A kernel as the scan simulation needs it: the name of a built-in kernel, or an MTF."""
 MAX_MTF50 = 0.87  # 1/mm; the simulated detector samples up to 0.88
@@ -30,10 +32,13 @@ class Kernel:
         group: the most similar built-in kernel. This group is reported to neighbouring twins.
         mtf: points [frequency in 1/mm, modulation transfer] from a data sheet or a wire phantom.
             The last value must be 0.2 or less. If empty, the curve of `group` is used.
+        gain_from: by the name of another kernel, the points [frequency in 1/mm, gain] of the filter
+            that turns its stored images into this kernel's. `p2pftl twin fit` measures them.
     """
 
     group: BuiltInKernel
     mtf: Annotated[Mtf, Len(0, 200)] = ()
+    gain_from: dict[str, Annotated[Gain, Len(1, 200)]] = field(default_factory=dict, hash=False)
 
     def __post_init__(self) -> None:
         """Validate the MTF curve.
@@ -41,6 +46,10 @@ class Kernel:
         Raises:
             ScenarioError: E118 if the scanner simulation cannot use the curve
         """
+        for gain in self.gain_from.values():
+            if any(low[0] >= high[0] for low, high in pairwise(gain)):
+                problem = "the frequencies of the kernel's gain_from must be strictly increasing"
+                raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="sort the points")
         if not self.mtf:
             return
         if any(low[0] >= high[0] for low, high in pairwise(self.mtf)):

@@ -32,6 +32,7 @@ from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.participant_factory import ParticipantFactory
 from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.pretraining import pin_pretrained_model
+from p2pftl.scenario.rescans import list_given_keys
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario, dump_yaml
 from p2pftl.topology.graph import CLOUD
@@ -76,6 +77,10 @@ def make_live_settings(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
         notes.append(f"{', '.join(ignored)}: ignored, because only the simulator has them")
     if scenario.privacy and scenario.privacy.randomness == "seed":
         notes.append("privacy.randomness: set to system, because every member knows the seed")
+    for scanner in values["twins"].values():
+        scanner["rescan"] = False
+    if scenario.data.source.can_rescan and any(map(list_given_keys, scenario.twins.values())):
+        notes.append("twins: the scan settings have no effect, because a site never rescans images")
     for key in {*SIMULATED_KEYS, *LOCAL_KEYS}:
         del values[key]
     model = scenario.model

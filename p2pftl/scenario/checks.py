@@ -336,7 +336,9 @@ def _check_kernels(scenario: Scenario) -> Iterator[Conflict]:
     yield from check_kernel_names(scenario.kernels)
     known = (*BUILT_IN_KERNELS, *scenario.kernels)
     named: list[tuple[KeyPath, str]] = [
-        (("twins", name, "kernel"), scanner.kernel) for name, scanner in scenario.twins.items()
+        (("twins", name, "kernel"), scanner.kernel)
+        for name, scanner in scenario.twins.items()
+        if scanner.kernel is not None
     ]
     named += [
         (("incidents", index, "kernel"), incident.kernel)

@@ -43,6 +43,7 @@ from p2pftl.scenario.process_packing import (
     assign_participants_to_processes,
     order_by_neighbours,
 )
+from p2pftl.scenario.rescans import check_incident_rescans, rescan_shards
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.shards import divide_among_twins, list_scenario_samples
 from p2pftl.topology.device_incidents import convert_to_seconds
@@ -72,6 +73,7 @@ class Federation:
         left_out_shards: test samples of the held-out sites, by site name
         tested_site: the site that cross-validation holds out as the common test set, or ""
         source_facts: results of the source task, empty if the scenario has no source task
+        rescan_notes: which stored images are rescanned, and which scan settings have no effect
     """
 
     scenario: Scenario
@@ -82,6 +84,7 @@ class Federation:
     left_out_shards: Mapping[str, Shard] = field(default_factory=dict)
     tested_site: str = ""
     source_facts: SourceTaskInfo = field(default_factory=SourceTaskInfo)
+    rescan_notes: tuple[str, ...] = ()
 
     def check_operating_point(self) -> Self:
         """Validate the positive class and threshold settings in `evaluate`, and return self.
@@ -195,7 +198,12 @@ class Federation:
     @property
     def data_notes(self) -> tuple[str, ...]:
         """Warnings from reading and splitting the data."""
-        return *self.catalogue.notes, *self._note_unused_images(), *self._note_uneven_test_set()
+        return (
+            *self.catalogue.notes,
+            *self._note_unused_images(),
+            *self._note_uneven_test_set(),
+            *self.rescan_notes,
+        )
 
     def _note_uneven_test_set(self) -> Iterator[str]:
         """Yield warnings if the data's own test set does not come from the training sites."""
@@ -458,13 +466,19 @@ class Federation:
         # Cached, because checking a protocol for each of many images is slow.
         return isinstance(self.scenario.data.split, ScannerSplit)
 
+    @cached_property
+    def _has_rescans(self) -> bool:
+        return any(one.rescan for shard in self.acquired_shards.values() for one in shard.train)
+
     def find_source_site(self, twin: str, sample: Sample) -> str:
         """Return the site or scanner that an image comes from, or "" if it is unknown."""
         if self._has_real_sites:
             return twin
         if self.catalogue.synthetic:  # twins without settings have equal scanners
             return twin if twin in self.scenario.twins else "other twins"
-        return sample.site or sample.scanner
+        if sample.rescan:
+            return twin
+        return sample.site or sample.scanner or ("other twins" if self._has_rescans else "")
 
     def count_labels_by_origin(self) -> dict[str, list[int]]:
         """Count the cases of each class per site or scanner.
@@ -522,9 +536,9 @@ def build_federation(scenario: Scenario) -> Federation:
     scenario = _adopt_detected_colour(scenario, catalogue)
     scenario.task.check_data(catalogue)
     check_backdoor_target(scenario, catalogue.classes)
-    incidents = convert_to_seconds(scenario.incidents, scenario.seconds_per_day)
-    check_devices(scenario, incidents, catalogue, scanners)
-    incidents = tuple(one for _, one in locate_incidents(incidents, cloud=cloud is not None))
+    scripted = convert_to_seconds(scenario.incidents, scenario.seconds_per_day)
+    check_devices(scenario, scripted, catalogue, scanners)
+    incidents = tuple(one for _, one in locate_incidents(scripted, cloud=cloud is not None))
     incidents = draw_absences(incidents, topology.names, scenario.seed)
     shards = divide_among_twins(scenario, catalogue, scanners, privacy)
     # In cross-validation by site, the tested site does not take part in training.
@@ -533,6 +547,10 @@ def build_federation(scenario: Scenario) -> Federation:
         topology = topology.without(tested_site)
         incidents = tuple(one for one in incidents if tested_site not in one.participants())
         del scanners[tested_site]
+    rescan_notes: list[str] = []
+    if not catalogue.synthetic:
+        shards, rescan_notes = rescan_shards(scenario, shards, tested_site)
+        rescan_notes += check_incident_rescans(scenario, scripted, shards)
     left_out_shards = {site: shards.pop(site) for site in data.left_out_sites}
     if scenario.evaluate.subgroups and not catalogue.samples[0].subgroups:
         problem = "subgroups are columns of a label table, but the data have no table"
@@ -563,6 +581,7 @@ def build_federation(scenario: Scenario) -> Federation:
         acquired_by=scanners,
         left_out_shards=left_out_shards,
         tested_site=tested_site,
+        rescan_notes=tuple(rescan_notes),
     )
     return federation.check_operating_point().fit_task_to_data()
 

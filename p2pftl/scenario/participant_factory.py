@@ -353,7 +353,7 @@ class ParticipantFactory:
         if scenario.device is None and scenario.arrivals is None:
             return None
         from p2pftl.scanner.simulator.device import SimulatedScanner
-        from p2pftl.scanner.synthetic.study_stream import StudyArchive
+        from p2pftl.scanner.synthetic.study_stream import RescannedArchive, StudyArchive
         from p2pftl.twin.scanner_link import SimulatedScannerLink
 
         scanner = self.scanners[name]
@@ -368,14 +368,16 @@ class ParticipantFactory:
                 config=scenario.device.build_simulation_config(scanner),
                 scheduled_faults=convert_device_faults(faults, scenario.device),
             )
-        scanner_changes = [
-            (fault.start, fault.kind)
-            for fault in faults
-            if affects_images(fault.kind, fault.params)
-        ]
-        archive = StudyArchive(
+        image_faults = [fault for fault in faults if affects_images(fault.kind, fault.params)]
+        build_archive: Callable[..., StudyArchive] = StudyArchive
+        if image_faults and scenario.incidents_rescan_archive:
+            times = [t for fault in image_faults for t in (fault.start, fault.stop)]
+            build_archive = partial(RescannedArchive, times, scenario.seconds_per_day)
+        archive = build_archive(
             name, seed, self.shards[name], self.source, cohorts, scanner, scenario.arrivals,
-            scanner_changes=scanner_changes, preview_folder=self.previews,
+            scanner_changes=[(fault.start, fault.kind) for fault in image_faults],
+            kernel_periods=[(f.start, f.stop) for f in image_faults if "kernel" in f.params],
+            preview_folder=self.previews,
         )  # fmt: skip
         quarantine = scenario.device is not None and scenario.device.quarantine
         return SimulatedScannerLink(name, device, archive, quarantine=quarantine)
@@ -436,13 +438,14 @@ def describe_twin(
         num_classes - 1 - sample.label if permuted else sample.label for sample in shard.train
     )
     seen = sorted({sample.scanner for sample in (*shard.train, *shard.validation)} - {""})
+    stored = {"seen": ", ".join(seen), "speed": scanner.speed}
+    if rescans := {sample.rescan.describe() for sample in shard.train if sample.rescan}:
+        stored["rescanned"] = "; ".join(sorted(rescans))
     return {
         "train": len(shard.train),
         "validation": len(shard.validation),
         "test": len(shard.test),
         "patients": len({sample.patient for sample in (*shard.train, *shard.validation)}),
         "labels": tuple(labels[k] for k in range(num_classes)),
-        "scanner": (
-            scanner.describe() if simulated else {"seen": ", ".join(seen), "speed": scanner.speed}
-        ),
+        "scanner": scanner.describe() if simulated else stored,
     }

@@ -18,7 +18,7 @@ from p2pftl.core.events import SinkPolicy
 from p2pftl.core.metrics import ImageMetric, Metric, MetricSet
 from p2pftl.core.plugins.policy_files import PolicyFile
 from p2pftl.core.plugins.registry import get_policy_name
-from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.acquisition_settings import AcquisitionSettings, TwinScanner
 from p2pftl.data.bags import Pooling
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.columns import Columns
@@ -249,7 +249,7 @@ class Scenario:
     uplink: Annotated[Uplinks, SectionField()] = field(default_factory=Uplinks)
     live: Annotated[LiveSection, SectionField()] = field(default_factory=LiveSection)
     security: Annotated[SecuritySection, SectionField()] = field(default_factory=SecuritySection)
-    twins: dict[str, Annotated[AcquisitionSettings, SectionField()]] = field(default_factory=dict)
+    twins: dict[str, Annotated[TwinScanner, SectionField()]] = field(default_factory=dict)
     kernels: dict[str, Annotated[Kernel, SectionField()]] = field(default_factory=dict)
     incidents: tuple[Annotated[Incident, PolicyField("incident", key="kind")], ...] = ()
     attacks: tuple[Annotated[ScriptedAttack, PolicyField("attack", slot="attack")], ...] = ()
@@ -338,7 +338,15 @@ class Scenario:
 
     def build_scanner(self, twin: str) -> AcquisitionSettings:
         """Return a twin's scanner settings, including the scenario's custom kernels."""
-        return replace(self.twins.get(twin, AcquisitionSettings()), kernels=self.kernels)
+        return self.twins.get(twin, TwinScanner()).resolve(self.kernels)
+
+    @property
+    def incidents_rescan_archive(self) -> bool:
+        """Whether a scanner incident rescans the stored studies, because no new ones arrive.
+
+        With privacy it does not, because a patient's statistics are released only once.
+        """
+        return self.data.source.can_rescan and self.arrivals is None and self.privacy is None
 
     @property
     def columns(self) -> Columns:

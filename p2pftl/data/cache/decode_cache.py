@@ -42,6 +42,7 @@ from p2pftl.data.cache.entry_file import Array
 from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.findings import CachedDataError, NotASliceError, SkipReason
 from p2pftl.data.manifest import ManifestRow
+from p2pftl.data.stored_scan import Rescanner
 
 SERIAL_SECONDS = 0.3  # about as long as it takes to start a process
 BATCH_SECONDS = 0.1  # target duration of one batch in a worker process
@@ -109,6 +110,14 @@ class Decoder(ABC, Generic[Item, Facts]):
     def describe_item(self, item: Item) -> str:
         """Return extra text for an item's cache key. By default there is none."""
         return ""
+
+
+class PixelDecoder(Decoder[Item, Facts]):
+    """Base of the decoders that can rescan CT images before they resample them."""
+
+    @abstractmethod
+    def decode(self, item: Item, rescan: Rescanner | None = None) -> DecodedItem[Facts]:
+        """Decode an item. Fingerprints and checksums are always those of the stored pixels."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +203,18 @@ class DecodeCache:
                 store.write_entry(slot, decoded)
                 stored = store.read_entry(slot)  # read back, to memory-map large arrays
             yield stored or decoded
+
+    def load_or_rescan(
+        self,
+        decoder: PixelDecoder[Item, Facts],
+        items: Sequence[Item],
+        rescans: Sequence[Rescanner | None],
+    ) -> Iterator[DecodedItem[Facts]]:
+        """Yield each decoded item like `load`. An item with a rescan bypasses the cache."""
+        pairs = [*zip(items, rescans, strict=True)]
+        stored = self.load(decoder, [item for item, rescan in pairs if not rescan])
+        for item, rescan in pairs:
+            yield decoder.decode(item, rescan) if rescan else next(stored)
 
     def delete_entries(self, paths: Set[str]) -> None:
         """Delete what was decoded from these files, or from the files in these folders.

@@ -14,7 +14,7 @@ import numpy.typing as npt
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import open_file
-from p2pftl.data.cache.decode_cache import DecodedItem, FileDecoder, ListedFile
+from p2pftl.data.cache.decode_cache import DecodedItem, FileDecoder, ListedFile, PixelDecoder
 from p2pftl.data.dicom.dicom_file import PREAMBLE_BYTES, begins_like_dicom
 from p2pftl.data.dicom.pixels import read_hounsfield
 from p2pftl.data.dicom.slice_file import open_slices
@@ -24,6 +24,7 @@ from p2pftl.data.findings import CachedDataError, SkipReason
 from p2pftl.data.near_copies import SIGNATURE_BYTES, compute_signature
 from p2pftl.data.patients import has_distinctive_pixels, hash_pixels
 from p2pftl.data.slice_geometry import PADDING_HU, fit_into_square
+from p2pftl.data.stored_scan import Rescanner
 
 _SOFT_TISSUE_HU = 200  # soft tissue and fat lie within this distance of water
 _MIN_TISSUE_SHARE = 0.05
@@ -78,16 +79,19 @@ class SliceMetadata:
     signature: bytes = field(repr=False)
 
 
+_Frames = list[SliceMetadata | CachedDataError]
+
+
 @dataclass(frozen=True)
-class SliceDecoder(FileDecoder[list[SliceMetadata | CachedDataError]]):
+class SliceDecoder(FileDecoder[_Frames], PixelDecoder[ListedFile, _Frames]):
     """Decode the slices in a file to the array "hu", [frames, size, size] int16, antialiased."""
 
     size: int
     task: ClassVar[str] = "images"
     types: ClassVar[tuple[type, ...]] = (SliceMetadata,)
 
-    def decode(self, item: ListedFile) -> DecodedItem[list[SliceMetadata | CachedDataError]]:
-        facts: list[SliceMetadata | CachedDataError] = []
+    def decode(self, item: ListedFile, rescan: Rescanner | None = None) -> DecodedItem[_Frames]:
+        facts: _Frames = []
         with open_slices(item.path, item.where) as (headers, data):
             images = np.zeros((len(headers), self.size, self.size), np.int16)
             for header, image in zip(headers, images, strict=True):
@@ -102,6 +106,8 @@ class SliceDecoder(FileDecoder[list[SliceMetadata | CachedDataError]]):
                 fingerprint = fingerprint_slice(hu, header, item.path)
                 signature = _compute_slice_signature(hu)
                 facts.append(SliceMetadata(fingerprint, tuple(reasons), side_mm, signature))
+                if rescan:
+                    hu = rescan.apply(hu, header.scan)
                 image[:] = np.rint(fit_into_square(hu, header.extent, self.size, PADDING_HU))
         return DecodedItem(facts, {"hu": images})
 

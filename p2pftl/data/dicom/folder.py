@@ -20,7 +20,7 @@ from p2pftl.data.cache.decode_cache import DecodeCache, ListedFile
 from p2pftl.data.cells import (
     normalize_id,
 )
-from p2pftl.data.cohort import SiteSource
+from p2pftl.data.cohort import Sample, SiteSource
 from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDecoder, SliceMetadata
 from p2pftl.data.dicom.kernels import KernelGroup, find_user_defined_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
@@ -36,6 +36,7 @@ from p2pftl.data.findings import (
 from p2pftl.data.issuers import simplify_issuer
 from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.manifest import NOT_IN_TABLE, Manifest, ManifestRow, list_table_paths
+from p2pftl.data.stored_scan import StoredScan
 
 SUFFIXES = frozenset({".dcm", ".dicom", ".ima"})
 _NOT_DICOM = SkipReason(codes.NOT_DICOM, "left out: not DICOM")
@@ -296,19 +297,41 @@ class DicomSource(SiteSource):
             Valid files of another kind, such as scouts, are always left out and counted.
         assume_hu: whether to treat pixel values as HU if the header declares their unit as
             unspecified
+        original_kernel: reconstruction kernel of the images whose header or column `kernel` names
+            no known one. It is needed only to rescan them with another kernel.
     """
 
     series: SeriesChoice | None = None
     kernels: dict[str, BuiltInKernel] = field(default_factory=dict)
     broken: Literal["refuse", "skip"] = "refuse"
     assume_hu: bool = False
+    original_kernel: str | None = None
     has_ct_window: ClassVar[bool] = True
+
+    @property
+    def declared_scan(self) -> StoredScan:
+        return StoredScan.declare(self.original_kernel)
+
+    def list_stored_scans(self, samples: Sequence[Sample]) -> list[StoredScan]:
+        return [header.scan for header in self._read_headers(samples)]
+
+    def get_kernel_groups(self) -> Mapping[str, BuiltInKernel]:
+        return self.kernels
 
     def describe_preprocessing(self) -> dict[str, object]:
         facts: dict[str, object] = {"assume_hu": True} if self.assume_hu else {}
         if self.series:
             facts |= {"series": asdict(self.series), "kernels": self.kernels}
         return facts
+
+    def _read_headers(self, samples: Sequence[Sample]) -> list[SliceHeader]:
+        files = {
+            s.file: ListedFile(Path(s.file), f"{self.data_path}: slice {k} of {len(samples)}")
+            for k, s in enumerate(samples, 1)
+        }
+        decoded = self.open_cache().load(HeaderDecoder(), [*files.values()])
+        frames = {file: entry.facts for file, entry in zip(files, decoded, strict=True)}
+        return [frames[sample.file][sample.index] for sample in samples]
 
     def _make_reader(self, kind: type[_Reader]) -> _Reader:
         choice = self.series or SeriesChoice()

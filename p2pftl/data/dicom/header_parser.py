@@ -11,7 +11,13 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import PIXEL_DATA, UNDEFINED_LENGTH, BulkData, FileMeta
 from p2pftl.data.dicom.elements import DicomElements
 from p2pftl.data.dicom.file_kinds import classify_elements, read_image_type, require_image
-from p2pftl.data.dicom.kernels import parse_kernel, parse_vendor
+from p2pftl.data.dicom.kernels import (
+    EFFECTIVE_EXPOSURE_VENDORS,
+    ROTATION_TIME_VENDORS,
+    Vendor,
+    parse_kernel,
+    parse_vendor,
+)
 from p2pftl.data.dicom.pixels import UNCOMPRESSED_SYNTAXES
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import SkipReason
@@ -94,6 +100,8 @@ class HeaderParser:
             kernel_group=kernel_group,
             kernel_text=kernel_text,
             thickness=thickness[0] if thickness else None,
+            kvp=self._read_positive("KVP"),
+            effective_mas=self._read_effective_mas(vendor),
             spacing=(spacing[0], spacing[1]) if spacing and min(spacing) > 0 else None,
             orientation=orientation,
             position=position,
@@ -120,6 +128,20 @@ class HeaderParser:
             frames=frames,
             oddities=tuple(oddities),
         )
+
+    def _read_positive(self, keyword: str) -> float | None:
+        numbers = self._numbers(keyword, 1)
+        return numbers[0] if numbers and numbers[0] > 0 else None
+
+    def _read_effective_mas(self, vendor: Vendor) -> float | None:
+        if vendor in EFFECTIVE_EXPOSURE_VENDORS:
+            return self._read_positive("Exposure")
+        current = self._read_positive("XRayTubeCurrent")
+        milliseconds = self._read_positive("ExposureTime")
+        if not (current and milliseconds and vendor in ROTATION_TIME_VENDORS):
+            return None
+        pitch = float(self._elements.unpack_binary("SpiralPitchFactor", "d") or 1)
+        return current * milliseconds / 1000 / pitch if 0.01 <= pitch <= 10 else None
 
     def _names_contrast_agent(self) -> bool:
         agent = self._text("ContrastBolusAgent").upper()

@@ -15,6 +15,10 @@ _VENDORS: tuple[tuple[Vendor, tuple[str, ...]], ...] = (
     ("PHILIPS", ("philips", "marconi", "picker")),
     ("TOSHIBA", ("toshiba", "canon")),
 )
+# vendors whose ExposureTime is that of one rotation
+ROTATION_TIME_VENDORS = frozenset({"SIEMENS", "GE", "TOSHIBA"})
+# vendors whose Exposure is the tube load per rotation, divided by the pitch
+EFFECTIVE_EXPOSURE_VENDORS = frozenset({"SIEMENS", "PHILIPS"})
 
 _KERNEL_GROUPS: dict[Vendor, dict[str, KernelGroup]] = {
     "GE": {
@@ -77,6 +81,12 @@ def parse_kernel(vendor: Vendor, text: str) -> tuple[str, KernelGroup]:
     else:
         group = _KERNEL_GROUPS.get(vendor, {}).get(name, "unknown")
     return (UNKNOWN_KERNEL if group == "unknown" else name), group
+
+
+def find_kernel_group(name: str) -> KernelGroup:
+    """Return the group of a kernel whose vendor is not given, as in a table of labels."""
+    groups = (parse_kernel(vendor, name)[1] for vendor, _ in _VENDORS)
+    return next((group for group in groups if group != "unknown"), "unknown")
 
 
 def find_user_defined_kernel(

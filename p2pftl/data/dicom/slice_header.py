@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from p2pftl.data.dicom.kernels import KernelGroup, Vendor
 from p2pftl.data.findings import SkipReason
 from p2pftl.data.slice_geometry import SliceOrientation
+from p2pftl.data.stored_scan import StoredScan
 
 
 @dataclass(frozen=True)
@@ -24,6 +25,8 @@ class SliceHeader:
         kernel: name of the reconstruction kernel, or "unknown"
         kernel_text: kernel name as spelt in the header, used only for comparisons
         thickness: slice thickness in mm, None if unknown
+        kvp: tube voltage in kV, None if unknown
+        effective_mas: mA s per rotation divided by the pitch, None if unknown
         spacing: distance (between rows, between columns) in mm, None if unknown
         orientation: six direction cosines of rows and columns, None if unknown
         position: position along the slice normal in mm, None if unknown
@@ -59,6 +62,8 @@ class SliceHeader:
     kernel_group: KernelGroup
     kernel_text: str = field(repr=False)
     thickness: float | None
+    kvp: float | None
+    effective_mas: float | None
     spacing: tuple[float, float] | None
     orientation: tuple[float, ...] | None
     position: float | None
@@ -102,3 +107,12 @@ class SliceHeader:
     def scanner(self) -> str:
         """Acquisition group: vendor and kernel, such as "SIEMENS B70f" or "SIEMENS unknown"."""
         return f"{self.vendor} {self.kernel}"
+
+    @property
+    def scan(self) -> StoredScan:
+        """The scan settings, with the spacing of the reoriented slice."""
+        spacing = self.spacing
+        if spacing and self.reorientation.transpose:
+            spacing = spacing[1], spacing[0]
+        kernels = self.kernel_text.upper(), self.kernel_group  # only groups are in lower case
+        return StoredScan(spacing, kernels, self.kvp, self.effective_mas, self.thickness)

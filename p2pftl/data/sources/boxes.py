@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
-from pathlib import Path
 from typing import Annotated, ClassVar, Literal, NamedTuple
 
 import numpy as np
@@ -22,7 +21,6 @@ from p2pftl.data.boxes import BoxCohort, Boxes, label_images
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import check_for_renamed_classes
 from p2pftl.data.cohort import Catalogue, Sample, SiteSource, Window
-from p2pftl.data.dicom.decoders import HeaderDecoder
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import (
@@ -44,7 +42,7 @@ from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.image_file import ImageMetadata
-from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.images import Images, check_ct_pictures_are_grey
 from p2pftl.data.sources.layouts.boxes import (
     divide_coco_files,
     list_unannotated,
@@ -56,6 +54,7 @@ from p2pftl.data.sources.listing import (
     Listing,
     explain_missing_patients,
 )
+from p2pftl.data.stored_scan import PixelSize, StoredScan
 
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
 MIN_BOX_SIDE = 2  # pixels at `size`
@@ -135,7 +134,7 @@ class DicomBoxes(DicomSource):
         block: number of neighbouring slice positions that the split keeps together. null keeps each
             patient together (see `dicom`).
         window: intensity window as (centre, width) in HU
-        series, kernels, broken, assume_hu: see `dicom`
+        series, kernels, broken, assume_hu, original_kernel: see `dicom`
     """
 
     path: str
@@ -192,15 +191,6 @@ class DicomBoxes(DicomSource):
             placements=() if self.block else placements,  # blocks cut the scans into pieces
         )
 
-    def _read_headers(self, samples: Sequence[Sample]) -> list[SliceHeader]:
-        files = {
-            s.file: ListedFile(Path(s.file), f"{self.path}: slice {k} of {len(samples)}")
-            for k, s in enumerate(samples, 1)
-        }
-        decoded = self.open_cache().load(HeaderDecoder(), [*files.values()])
-        frames = {file: entry.facts for file, entry in zip(files, decoded, strict=True)}
-        return [frames[sample.file][sample.index] for sample in samples]
-
     def _read_boxes(
         self, samples: Sequence[Sample], headers: Sequence[SliceHeader]
     ) -> list[_SliceBoxes]:
@@ -243,7 +233,7 @@ class CocoBoxes(FileSource):
             and rejects an image if they are inconclusive.
         hu_window: for pictures of CT slices, the window (centre, width) in HU that they show from
             black to white. The trained model then also reads DICOM series.
-        window, broken, colour: see `images`
+        window, broken, colour, pixel_mm, original_kernel: see `images`
     """
 
     path: str
@@ -255,12 +245,18 @@ class CocoBoxes(FileSource):
     broken: Literal["refuse", "skip"] = "refuse"
     colour: bool | None = None
     hu_window: Window | None = None
+    pixel_mm: PixelSize | None = None
+    original_kernel: str | None = None
     is_grey: ClassVar[bool] = True
     has_boxes: ClassVar[bool] = True
 
     @property
     def data_path(self) -> str | None:
         return self.path
+
+    @property
+    def declared_scan(self) -> StoredScan:
+        return StoredScan.declare(self.original_kernel, self.pixel_mm, self.hu_window)
 
     def get_declared_classes(self) -> tuple[str, ...]:
         return (NO_BOX_CLASS, *self.classes) if self.classes else ()
@@ -275,10 +271,7 @@ class CocoBoxes(FileSource):
         Raises:
             DataError: E301, E307, E308, E330, E333, E335
         """
-        if self.hu_window and self.reads_colour:
-            problem = "a CT window is declared, but the images are read in colour"
-            fix = "set data.colour: false, or remove data.hu_window"
-            raise DataError(codes.UNREADABLE_IMAGE, problem, where="data.hu_window", fix=fix)
+        check_ct_pictures_are_grey(self)
         notes = WarningCollector(self.broken, self.open_cache().save_fault_list)
         annotations = self._read_annotations(notes)
         classes = self.classes or annotations.categories
@@ -342,11 +335,7 @@ class CocoBoxes(FileSource):
         Raises:
             DataError: E3xx
         """
-        files = [
-            ListedFile(Path(sample.file), f"{self.path}: image {number} of {len(samples)}")
-            for number, sample in enumerate(samples, 1)
-        ]
-        pixels, _ = self._image_source.read_files(files)
+        pixels = self._image_source.read_pixels(samples)
         boxes = []
         ignored = []
         box_classes = []

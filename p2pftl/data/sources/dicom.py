@@ -56,6 +56,7 @@ from p2pftl.data.sources.listing import (
     ListedItem,
     Listing,
 )
+from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.tables import Table, read_table
 
 LESION_CLASSES = ("no lesion", "lesion")
@@ -217,19 +218,20 @@ class Dicom(DicomSource, FileSource):
             DataError: E3xx if a file has changed since `list_samples` checked it
         """
         # Group the samples by file, so that a multi-frame file is loaded only once.
-        rows_by_file: dict[str, list[int]] = defaultdict(list)
+        rows_by_file: dict[tuple[str, Rescanner | None], list[int]] = defaultdict(list)
         for row, sample in enumerate(samples):
-            rows_by_file[sample.file].append(row)
+            rows_by_file[sample.file, sample.rescan].append(row)
         files = [
             ListedFile(
                 Path(file), f"{self.path}: slice {rows[0] + 1} of the {len(samples)} asked for"
             )
-            for file, rows in rows_by_file.items()
+            for (file, _), rows in rows_by_file.items()
         ]
         cache = self.open_cache()
         found = []
         pixels = cache.allocate_array((len(samples), self.size, self.size), np.int16)
-        decoded_files = cache.load(SliceDecoder(self.size), files)
+        rescans = [rescan for _, rescan in rows_by_file]
+        decoded_files = cache.load_or_rescan(SliceDecoder(self.size), files, rescans)
         for file, rows, decoded in zip(files, rows_by_file.values(), decoded_files, strict=True):
             for row in rows:
                 frame = samples[row].index

@@ -16,7 +16,7 @@ from PIL import Image, ImageOps
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import open_file
-from p2pftl.data.cache.decode_cache import DecodedItem, FileDecoder, ListedFile
+from p2pftl.data.cache.decode_cache import DecodedItem, FileDecoder, ListedFile, PixelDecoder
 from p2pftl.data.colour import (
     ColourCoverage,
     Levels,
@@ -29,6 +29,7 @@ from p2pftl.data.findings import NotASliceError, SkipReason
 from p2pftl.data.near_copies import compute_signature
 from p2pftl.data.patients import hash_pixels
 from p2pftl.data.slice_geometry import SliceOrientation, fit_into_square
+from p2pftl.data.stored_scan import Rescanner
 
 FORMATS = {
     ".png": "PNG",
@@ -94,7 +95,7 @@ class ImageMetadata:
 
 
 @dataclass(frozen=True)
-class PictureDecoder(FileDecoder[ImageMetadata]):
+class PictureDecoder(FileDecoder[ImageMetadata], PixelDecoder[ListedFile, ImageMetadata]):
     """Decode an image file to the array "pixels", [size, size] or [3, size, size] uint8.
 
     Decoding can raise E301, E307, E308, E315, E330 and E332.
@@ -112,7 +113,9 @@ class PictureDecoder(FileDecoder[ImageMetadata]):
     task: ClassVar[str] = "images"
     types: ClassVar[tuple[type, ...]] = (ImageMetadata, SliceOrientation)
 
-    def decode(self, item: ListedFile) -> DecodedItem[ImageMetadata]:
+    def decode(
+        self, item: ListedFile, rescan: Rescanner | None = None
+    ) -> DecodedItem[ImageMetadata]:
         stored = _decode_image(item.path, item.where, keep_rgb=self.colour)
         height, width = stored.grey.shape
         levels = stored.values.astype(np.float32)
@@ -120,7 +123,10 @@ class PictureDecoder(FileDecoder[ImageMetadata]):
         if stored.values.dtype != np.uint8:
             value_range = (int(stored.values.min()), int(stored.values.max()))
             (black, white) = self.deep_range
-            levels = np.clip((levels - black) * (255.0 / (white - black)), 0, 255)
+            levels = (levels - black) * (255.0 / (white - black))
+        if rescan:
+            levels = rescan.apply_to_picture(levels)
+        levels = np.clip(levels, 0, 255)
         pixels = np.rint(np.clip(map_channels(self._resize, levels), 0, 255)).astype(np.uint8)
         if self.colour and pixels.ndim == 2:
             pixels = repeat_as_rgb(pixels)

@@ -26,6 +26,7 @@ from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cells import normalize_category
 from p2pftl.data.cohort import (
     Cohort,
+    DataSource,
     Group,
     Sample,
     Window,
@@ -83,6 +84,7 @@ from p2pftl.data.sources.listing import (
     Listing,
     explain_missing_patients,
 )
+from p2pftl.data.stored_scan import PixelSize, Rescanner, StoredScan
 from p2pftl.data.tables import Table, read_table
 
 MIN_GREY_LEVELS = 48  # out of 256, that 16-bit images must keep after conversion
@@ -127,6 +129,11 @@ class Images(FileSource):
             `p2pftl.run` sets this key when it copies a Python dataset to image files.
         colour: true reads the images as RGB, and false as grey. null chooses RGB if at least half
             of the images are in colour.
+        hu_window: for pictures of CT slices, the window (centre, width) in HU that they show from
+            black to white. They can then be rescanned, and the trained model also reads DICOM.
+        pixel_mm: size of the stored pixels in mm, for rescanning with another kernel or dose
+        original_kernel: reconstruction kernel of the images whose column `kernel` names
+            no known one. It is needed only to rescan them with another kernel.
     """
 
     path: str | None = None
@@ -142,11 +149,18 @@ class Images(FileSource):
     broken: Literal["refuse", "skip"] = "refuse"
     dataset_range: tuple[tuple[float, float], ...] | None = None
     colour: bool | None = None
+    hu_window: Window | None = None
+    pixel_mm: PixelSize | None = None
+    original_kernel: str | None = None
     is_grey: ClassVar[bool] = True
 
     @property
     def data_path(self) -> str | None:
         return self.path or self.manifest
+
+    @property
+    def declared_scan(self) -> StoredScan:
+        return StoredScan.declare(self.original_kernel, self.pixel_mm, self.hu_window)
 
     def find_items(self) -> Listing:
         """List and validate the image files.
@@ -154,6 +168,7 @@ class Images(FileSource):
         Raises:
             DataError: E301..E308, E330, E333, E334
         """
+        check_ct_pictures_are_grey(self)
         root = self.path or self.manifest
         if root is None:
             fix = "give a folder or a table"
@@ -279,22 +294,27 @@ class Images(FileSource):
         Raises:
             DataError: E3xx if a file has changed since `list_samples` checked it
         """
+        return self._make_cohort(samples, self.read_pixels(samples), "grey")
+
+    def read_pixels(self, samples: Sequence[Sample]) -> npt.NDArray[np.uint8]:
+        """Return the pixels of samples, shaped as in `read`."""
         root = self.path or self.manifest
         files = [
             ListedFile(Path(sample.file), f"{root}: image {number} of the {len(samples)} asked for")
             for number, sample in enumerate(samples, 1)
         ]
-        return self._make_cohort(samples, self.read_files(files)[0], "grey")
+        return self.read_files(files, [sample.rescan for sample in samples])[0]
 
     def read_files(
-        self, files: Sequence[ListedFile]
+        self, files: Sequence[ListedFile], rescans: Sequence[Rescanner | None] = ()
     ) -> tuple[npt.NDArray[np.uint8], list[ImageMetadata]]:
         """Return the pixels of image files, shaped as in `read`, and each file's metadata."""
         cache = self.open_cache()
         facts = []
         shape = get_pixel_shape(self.size, is_colour=self.reads_colour)
         pixels = cache.allocate_array((len(files), *shape), np.uint8)
-        for image, decoded in zip(pixels, cache.load(self.decoder, files), strict=True):
+        loaded = cache.load_or_rescan(self.decoder, files, rescans or [None] * len(files))
+        for image, decoded in zip(pixels, loaded, strict=True):
             image[:] = decoded.arrays["pixels"]
             facts.append(decoded.facts)
         return pixels, facts
@@ -380,7 +400,8 @@ class Images(FileSource):
 
     def describe_preprocessing(self) -> dict[str, object]:
         ranges = {"dataset_range": self.dataset_range} if self.dataset_range else {}
-        return {"stretch": self.stretch, "deep_range": self.value_range_16bit, **ranges}
+        window = {"hu_window": self.hu_window} if self.hu_window else {}
+        return {"stretch": self.stretch, "deep_range": self.value_range_16bit, **ranges, **window}
 
     def _check_contrast(self, facts: Sequence[ImageMetadata], root: str) -> None:
         ranges = np.array([image.deep_range for image in facts if image.deep_range])
@@ -437,6 +458,14 @@ class Images(FileSource):
             f"no patients are named, so {blocks} are split; if a patient is in"
             " several blocks, scores are optimistic: name the patients in a table",
         )
+
+
+def check_ct_pictures_are_grey(source: DataSource) -> None:
+    """Raise E330 if a source of pictures declares a CT window, but reads colours."""
+    if source.can_rescan and source.reads_colour:
+        problem = "a CT window is declared, but the images are read in colour"
+        fix = "set data.colour: false, or remove data.hu_window"
+        raise DataError(codes.UNREADABLE_IMAGE, problem, where="data.hu_window", fix=fix)
 
 
 def _find_key_of_unnamed_line(path: Path, cells: Mapping[str, str]) -> str:

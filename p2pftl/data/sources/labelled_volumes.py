@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, cast
 
 import numpy as np
 from annotated_types import Interval
@@ -30,6 +30,7 @@ from p2pftl.data.sources.volume_source import (
     VolumeSource,
     build_volume_listing,
 )
+from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.tables import Table, read_table
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_foreground_box, resample_image
@@ -39,6 +40,7 @@ from p2pftl.data.volumes.volume_reader import (
     VolumeFiles,
     VolumeMetadata,
     read_volume,
+    rescan_volume,
 )
 
 _RowVolume = tuple[ManifestRow, int, VolumeFiles]
@@ -66,8 +68,11 @@ class BoxDecoder(VolumeDecoder[VolumeMetadata]):
     window: Window
     types: ClassVar[tuple[type, ...]] = (VolumeMetadata, Geometry)
 
-    def decode(self, item: VolumeFiles) -> DecodedItem[VolumeMetadata]:
+    def decode(
+        self, item: VolumeFiles, rescan: Rescanner | None = None
+    ) -> DecodedItem[VolumeMetadata]:
         hu, facts = read_volume(item)
+        hu = rescan_volume(hu, item, facts, rescan)
         return DecodedItem(facts, {"hu": self.crop_around_patient(hu, facts.geometry)})
 
     def crop_around_patient(self, hu: Array, geometry: Geometry) -> Array:
@@ -184,6 +189,9 @@ class LabelledVolumes(VolumeSource):
         for box, decoded in zip(voxels, self._load(decoder, samples), strict=True):
             box[:] = decoded.arrays["hu"]
         return self._make_cohort(samples, voxels, "HU", window=self.window, pixel_mm=pixel_mm)
+
+    def _read_metadata(self, sample: Sample) -> VolumeMetadata:
+        return cast("VolumeMetadata", next(self._load(self._make_decoder(), [sample])).facts)
 
     def describe_preprocessing(self) -> dict[str, object]:
         return {"spacing": self.spacing, **super().describe_preprocessing()}

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, cast
 
@@ -26,10 +27,16 @@ from p2pftl.data.sources.listing import (
     ListedItem,
     Listing,
 )
+from p2pftl.data.stored_scan import StoredScan
 from p2pftl.data.volumes.dicom_series import make_files_changed_error
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import VolumeFinder
-from p2pftl.data.volumes.volume_reader import VolumeDecoder, VolumeFiles
+from p2pftl.data.volumes.volume_reader import (
+    VolumeDecoder,
+    VolumeFiles,
+    VolumeMetadata,
+    describe_volume_scan,
+)
 
 Spacing = Annotated[float, Interval(ge=0.1, le=50)]
 
@@ -53,6 +60,16 @@ class VolumeSource(DicomSource, FileSource):
         assume_hu: whether to treat pixel values as HU if the DICOM header declares their unit as
             unspecified
     """
+
+    def list_stored_scans(self, samples: Sequence[Sample]) -> list[StoredScan]:
+        return [
+            describe_volume_scan(sample.files, self._read_metadata(replace(sample, rescan=None)))
+            for sample in cast("Sequence[VolumeSample]", samples)
+        ]
+
+    @abstractmethod
+    def _read_metadata(self, sample: Sample) -> VolumeMetadata:
+        """Return the geometry and intensity scale of a sample's volume from the cache."""
 
     def _make_finder(self) -> VolumeFinder:
         require_volume_readers()
@@ -82,7 +99,8 @@ class VolumeSource(DicomSource, FileSource):
     ) -> Iterator[DecodedItem[Any]]:
         """Yield each sample's decoded volume, or raise E341 if its files have changed."""
         listed = cast("Sequence[VolumeSample]", samples)
-        entries = self.open_cache().load(decoder, [sample.files for sample in listed])
+        files = [sample.files for sample in listed]
+        entries = self.open_cache().load_or_rescan(decoder, files, [one.rescan for one in listed])
         for sample, decoded in zip(listed, entries, strict=True):
             if decoded.facts.checksum != sample.checksum:
                 raise make_files_changed_error(sample.files.where)

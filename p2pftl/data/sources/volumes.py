@@ -235,6 +235,10 @@ class Volumes(VolumeSource):
             k for own in cases for k, name in enumerate(own.decoder.patterns) if name in own.present
         }
 
+    def _read_metadata(self, sample: Sample) -> VolumeMetadata:
+        decoder = cast("_CaseSample", sample).decoder
+        return cast("VolumeMetadata", next(self._load(decoder, [sample])).facts.volume)
+
     def _make_item(
         self, own: _ListedCase, make_sample: Callable[..., Sample], is_named: bool
     ) -> ListedItem:

@@ -15,6 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import DecodedItem
 from p2pftl.data.cohort import Window
+from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.volumes.accounts import Account, VoxelOutcome
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case
 from p2pftl.data.volumes.cohort import OriginalMasks
@@ -50,6 +51,7 @@ from p2pftl.data.volumes.volume_reader import (
     VolumeFiles,
     VolumeMetadata,
     read_volume,
+    rescan_volume,
 )
 
 
@@ -142,8 +144,11 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
     automatic_masks: bool = False
     types: ClassVar[tuple[type, ...]] = (CaseMetadata, VolumeMetadata, Geometry, Grid)
 
-    def decode(self, item: VolumeFiles) -> DecodedItem[CaseMetadata]:
+    def decode(
+        self, item: VolumeFiles, rescan: Rescanner | None = None
+    ) -> DecodedItem[CaseMetadata]:
         hu, volume = read_volume(item)
+        hu = rescan_volume(hu, item, volume, rescan)
         geometry = volume.geometry
         found = self._read_masks(item, geometry)
         # The crop must not depend on the masks, because `predict` has no masks.

@@ -4,24 +4,25 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar
 
 import numpy as np
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError
-from p2pftl.data.cache.decode_cache import Decoder, Facts
+from p2pftl.core.errors import DataError, ScenarioError
+from p2pftl.data.cache.decode_cache import Facts, PixelDecoder
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError, SkipReason
 from p2pftl.data.slice_geometry import PADDING_HU
+from p2pftl.data.stored_scan import Rescanner, StoredScan
 from p2pftl.data.volumes.dicom_series import read_series
 from p2pftl.data.volumes.geometry import Affine, Array, Geometry
 from p2pftl.data.volumes.grid import allocate_array
 from p2pftl.data.volumes.nifti import read_nifti
-from p2pftl.data.volumes.scales import guess_intensity_scale
+from p2pftl.data.volumes.scales import OTHER, SHIFTED, guess_intensity_scale
 from p2pftl.data.volumes.signature import compute_volume_signature
 
 MAX_NORMALISED = 32  # z-scores and most masks stay within this of 0, and no CT does
@@ -67,7 +68,7 @@ class VolumeFiles:
             return headers[frame]
 
 
-class VolumeDecoder(Decoder[VolumeFiles, Facts]):
+class VolumeDecoder(PixelDecoder[VolumeFiles, Facts]):
     """Base of decoders that read a volume and its masks."""
 
     task: ClassVar[str] = "volumes"
@@ -143,6 +144,44 @@ def read_volume(files: VolumeFiles) -> tuple[Array, VolumeMetadata]:
         tuple(reasons),
         tuple(slice_reasons),
     )
+
+
+def describe_volume_scan(files: VolumeFiles, facts: VolumeMetadata) -> StoredScan:
+    """Return the settings of a volume's axial slices, by its geometry and its first header.
+
+    Raises:
+        ScenarioError: E336 if the voxels are not CT numbers
+    """
+    if facts.scale == OTHER and files.nifti:
+        problem = "volumes whose values are not CT numbers cannot be rescanned"
+        raise ScenarioError(codes.NEEDS_HU_AND_SPACING, problem, fix="give the CT in HU")
+    steps = np.linalg.norm(facts.geometry.affine[:3, :3], axis=0).tolist()
+    slice_mm = steps.pop(_find_table_axis(facts.geometry))
+    scan = StoredScan(slice_mm=slice_mm)
+    if files.slices:
+        scan = files.read_first_header().scan
+    return replace(scan, spacing=(steps[0], steps[1]))
+
+
+def rescan_volume(
+    hu: Array, files: VolumeFiles, facts: VolumeMetadata, rescan: Rescanner | None
+) -> Array:
+    """Rescan each axial slice of the result of `read_volume`, unless `rescan` is None."""
+    if rescan is None:
+        return hu
+    scan = describe_volume_scan(files, facts)
+    shift = -PADDING_HU if facts.scale == SHIFTED else 0
+    axis = _find_table_axis(facts.geometry)
+    result = allocate_array(hu.shape, np.int16)
+    for old, new in zip(np.moveaxis(hu, axis, 0), np.moveaxis(result, axis, 0), strict=True):
+        new[:] = np.rint(rescan.apply(old.astype(np.float32) - shift, scan)) + shift
+    return result
+
+
+def _find_table_axis(geometry: Geometry) -> int:
+    """Return the axis of a volume that runs most nearly from feet to head."""
+    axes = geometry.affine[:3, :3]
+    return int(np.argmax(np.abs(axes[2]) / np.linalg.norm(axes, axis=0)))
 
 
 def _convert_to_hu(voxels: Array, where: str) -> tuple[Array, list[SkipReason]]:

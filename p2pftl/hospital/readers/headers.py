@@ -23,6 +23,8 @@ from p2pftl.data.dicom.elements import DicomElements, get_tag, parse_decimal
 from p2pftl.data.dicom.file_kinds import require_image
 from p2pftl.data.dicom.header_parser import read_plane
 from p2pftl.data.dicom.kernels import (
+    EFFECTIVE_EXPOSURE_VENDORS,
+    ROTATION_TIME_VENDORS,
     KernelGroup,
     Vendor,
     find_user_defined_kernel,
@@ -94,10 +96,6 @@ NUMERIC_ATTRIBUTES = {
 _ENHANCED_CURRENT = NumericAttribute("XRayTubeCurrentInmA", 1, 3000, "mA")
 DEVICE_KEYWORDS = ("Manufacturer", "ManufacturerModelName", "DeviceSerialNumber", "StationName")
 CTDI_PHANTOMS = {"113690": "head", "113691": "body"}
-# vendors whose ExposureTime is that of one rotation
-_ROTATION_VENDORS = frozenset({"SIEMENS", "GE", "TOSHIBA"})
-# vendors whose Exposure is the tube load per rotation, divided by the pitch
-_EFFECTIVE_VENDORS = frozenset({"SIEMENS", "PHILIPS"})
 
 
 @dataclass(frozen=True)
@@ -337,11 +335,11 @@ def _derive_parameters(maker: Vendor, values: Mapping[str, Any]) -> dict[str, An
     """Derive mAs, rotation time and table speed by the vendor's conventions, where possible."""
     rotation = values["config.rotation_s"]
     exposure_ms = values["config.exposure_ms"]
-    if rotation is None and exposure_ms and maker in _ROTATION_VENDORS and exposure_ms <= 3000:
+    if rotation is None and exposure_ms and maker in ROTATION_TIME_VENDORS and exposure_ms <= 3000:
         rotation = exposure_ms / 1000
     current = values["config.ma"]
     feed = values["config.table_feed"]
-    effective = values["config.exposure_header"] if maker in _EFFECTIVE_VENDORS else None
+    effective = values["config.exposure_header"] if maker in EFFECTIVE_EXPOSURE_VENDORS else None
     derived = {
         "config.mas": current * rotation if current and rotation else None,
         "config.mas_effective": effective,

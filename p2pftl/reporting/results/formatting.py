@@ -73,6 +73,8 @@ def format_scanner(configuration: object) -> str:
     """Format a scanner configuration, such as "SIEMENS bone 0.5x", or return "" if unknown."""
     if not isinstance(configuration, Mapping):
         return ""
+    if rescanned := configuration.get("rescanned"):
+        return str(rescanned)
     vendor, kernel, dose = (configuration.get(key) for key in ("vendor", "kernel", "dose"))
     words = [str(word) for word in (vendor, kernel) if word]
     if isinstance(dose, int | float) and not isinstance(dose, bool):

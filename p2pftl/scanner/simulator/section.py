@@ -72,10 +72,12 @@ def find_fault_conflicts(scenario: Any) -> Iterator[Conflict]:
         kind = incident.kind
         path = ("incidents", index, "kind")
         changes_images = any(affects_images(fault.kind, fault.params) for fault in faults)
-        if changes_images and source.is_grey:
+        if changes_images and source.is_grey and not source.can_rescan:
             data = get_policy_name(source)
             problem = f"{kind} changes CT numbers, but the images of data: {data} have none"
-            yield Conflict(path, problem, "use synthetic_ct or dicom data")
+            yield Conflict(
+                path, problem, "use synthetic_ct or dicom data, or pictures with data.hu_window"
+            )
         elif faults and scenario.device is None:
             problem = f"{kind} needs simulated scanners, but the scenario has none"
             yield Conflict(path, problem, "add `device: {}`")
@@ -144,6 +146,8 @@ def list_faults_without_image_effect(
     scenario: Any, simulated_network: SimulatedNetwork, catalogue: Catalogue
 ) -> list[str]:
     """Return warnings about scanner faults that will not affect any patient image."""
+    if scenario.incidents_rescan_archive:
+        return []
     if scenario.arrivals is None:
         return [
             f"no image shows the {fault.kind} of {fault.twin}: without `arrivals` no study is"
@@ -152,7 +156,7 @@ def list_faults_without_image_effect(
             for fault in simulated_network.device_faults(name)
             if affects_images(fault.kind, fault.params)
         ]
-    if scenario.device is not None and catalogue.unit != "HU":
+    if scenario.device is not None and not _has_ct_numbers(scenario, catalogue):
         return ["these images have no CT numbers: changes of a scanner are seen only in phantoms"]
     return []
 
@@ -183,9 +187,13 @@ def _convert_to_device_day(t: float, device: DeviceSection) -> float:
     return round(t / device.day_s, DAY_DIGITS) + device.history
 
 
+def _has_ct_numbers(scenario: Any, catalogue: Catalogue) -> bool:
+    return catalogue.unit == "HU" or bool(scenario.data.source.can_rescan)
+
+
 def _check_studies(scenario: Any, fault: DeviceFault, catalogue: Catalogue, where: str) -> None:
     source = scenario.data.source
-    if affects_images(fault.kind, fault.params) and catalogue.unit != "HU":
+    if affects_images(fault.kind, fault.params) and not _has_ct_numbers(scenario, catalogue):
         problem = (
             f"{fault.kind} changes Hounsfield units, but the {get_policy_name(source)} data are"
             " grey values"
@@ -198,7 +206,8 @@ def _check_studies(scenario: Any, fault: DeviceFault, catalogue: Catalogue, wher
         )
     # A new scan must be simulated from the true anatomy, which only some data sources provide.
     if (
-        scenario.arrivals is not None
+        (scenario.arrivals is not None or scenario.incidents_rescan_archive)
+        and not (source.can_rescan and "kernel" in fault.params)
         and (change := explain_why_fault_needs_rescan(fault.kind, fault.params))
         and type(source).load_anatomy is DataSource.load_anatomy
     ):
@@ -207,5 +216,5 @@ def _check_studies(scenario: Any, fault: DeviceFault, catalogue: Catalogue, wher
             codes.CONFLICTING_SETTINGS,
             problem,
             where=where,
-            fix="use synthetic_ct data, or leave `arrivals` out",
+            fix="use synthetic_ct data, or remove the incident",
         )

@@ -20,22 +20,29 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import numpy as np
+import numpy.typing as npt
 from annotated_types import Ge, Interval
 
-from p2pftl.core.errors import DataError
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
 from p2pftl.data.split import majority_label
+from p2pftl.data.stored_scan import StoredScan
 from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
-from p2pftl.scanner.synthetic.reacquisition import AcquiredStudy, Pixels, reacquire_patient
+from p2pftl.scanner.synthetic.rescan import Rescan, attach_rescan, rescan_cohort
 
 LEARNING_PARTS = ("train", "validation")
 SECONDS_PER_HOUR = 3600.0
+# Smaller changes of a scanner from day to day do not rescan its archive.
+VISIBLE_HU = 2.0
+VISIBLE_OUTPUT = 0.05
 
+Pixels = npt.NDArray[np.number]
 ScannerChange = tuple[float, str]
 """Virtual time in s, and name of the change."""
 
@@ -90,6 +97,24 @@ class AvailableStudies:
         return len(self.cohorts["train"])
 
 
+@dataclass(frozen=True)
+class AcquiredStudy:
+    """The time, scan settings and hardware condition with which a study was acquired.
+
+    Attributes:
+        number: index of the arrival, or -1 for a study that exists when the run starts
+        acquired_at: virtual time, s
+        has_new_kernel: whether an incident has set the kernel. It may name the scanner's usual
+            kernel, which stored images need not have.
+    """
+
+    number: int = -1
+    acquired_at: float = -math.inf
+    scanner: AcquisitionSettings = field(default_factory=AcquisitionSettings)
+    condition: HardwareCondition = NO_FAULTS
+    has_new_kernel: bool = False
+
+
 INITIAL_STUDY = AcquiredStudy()
 StudyList = tuple[tuple[str, AcquiredStudy], ...]
 """Patient keys and studies."""
@@ -132,6 +157,7 @@ class StudyArchive:
         arrivals: StudyArrivalSettings | None = None,
         *,
         scanner_changes: Iterable[ScannerChange] = (),
+        kernel_periods: Sequence[tuple[float, float]] = (),
         preview_folder: Path | None = None,
     ) -> None:
         """Create the archive with the initial studies.
@@ -141,6 +167,7 @@ class StudyArchive:
             arrivals: None if there are no new studies
             scanner_changes: changes of the scanner. For each one, a comparison of the first study
                 after it with the initial study is written to `preview_folder` as NAME-CHANGE.png.
+            kernel_periods: start and end of the incidents that set the kernel, in virtual seconds
             preview_folder: folder for these comparisons, None for no comparisons
         """
         self.name = name
@@ -164,6 +191,7 @@ class StudyArchive:
         self.next_arrival = self._draw_next_arrival(0.0)
         self._patient_queue = _PatientQueue(self.patients, initial, seed, name)
         self._pending_changes = _number_repeated_changes(scanner_changes)
+        self._kernel_periods = kernel_periods
         self._preview_folder = preview_folder
         # the studies that initial_cohorts consists of
         self._initial_studies: dict[str, StudyList] = {
@@ -206,11 +234,15 @@ class StudyArchive:
         if not scanner_works:
             return StudyArrival(t)
         patient = self.patients[self._patient_queue.pop_next_patient()]
-        study = AcquiredStudy(number, t, scanner or self.usual_scanner, condition)
+        self._add_study(patient, AcquiredStudy(number, t, scanner or self.usual_scanner, condition))
+        return StudyArrival(t, len(patient.samples), patient.part)
+
+    def _add_study(self, patient: ArchivedPatient, study: AcquiredStudy) -> None:
+        is_set = any(start <= study.acquired_at < stop for start, stop in self._kernel_periods)
+        study = replace(study, has_new_kernel=is_set)
         self.studies[patient.key].append(study)
         self.arrival_count += 1
         self._write_change_preview(patient, study)
-        return StudyArrival(t, len(patient.samples), patient.part)
 
     def select_studies(
         self, is_quarantined: Callable[[float], bool] = lambda at: False
@@ -225,8 +257,7 @@ class StudyArchive:
                 initial studies never are
 
         Raises:
-            ScenarioError: E118 if the source cannot simulate the scanner (see `reacquire_patient`)
-            DataError: E336 if the pixel size is unknown
+            ScenarioError: see `reacquire_patient`
         """
         selected = {part: self._select(part, is_quarantined) for part in LEARNING_PARTS}
         quarantined_images = self._count_quarantined_images(selected)
@@ -328,6 +359,114 @@ class StudyArchive:
             )
             path = self._preview_folder / f"{self.name}-{change}.png"
             write_comparison(pair, path, f"{self.name}: {change}")
+
+
+class RescannedArchive(StudyArchive):
+    """A fixed set of stored studies that follows the incidents of its scanner.
+
+    All patients get a new study when an incident starts or ends, and on each later device day on
+    which the scanner has visibly changed. A quarantine excludes these studies like any others.
+
+    Args:
+        incident_times: start and end of each incident that changes images, in virtual seconds
+        day_s: length of a device day in virtual seconds
+        args, kwargs: see `StudyArchive`
+    """
+
+    def __init__(
+        self, incident_times: Sequence[float], day_s: float, *args: Any, **kwargs: Any
+    ) -> None:
+        super().__init__(*args, **kwargs)
+        self._incident_times = incident_times
+        self._day_s = day_s
+        self._shown_condition = NO_FAULTS
+        self._scanner_worked = True
+        self.next_arrival = min(incident_times)
+
+    def acquire_study(
+        self,
+        scanner: AcquisitionSettings | None = None,
+        condition: HardwareCondition = NO_FAULTS,
+        *,
+        scanner_works: bool = True,
+    ) -> StudyArrival:
+        """Rescan all patients at `next_arrival`, if the scanner has changed or is back in use."""
+        t = self.next_arrival
+        days = [(t // self._day_s + ahead) * self._day_s for ahead in (1, 2)]  # 1 may round to t
+        self.next_arrival = min(later for later in (*days, *self._incident_times) if later > t)
+        is_due = t in self._incident_times or (scanner_works and not self._scanner_worked)
+        self._scanner_worked = scanner_works
+        if not (is_due or _differ_visibly(condition, self._shown_condition)):
+            return StudyArrival(t)
+        self._shown_condition = condition
+        for patient in self.patients.values():
+            study = AcquiredStudy(self.arrival_count, t, scanner or self.usual_scanner, condition)
+            self._add_study(patient, study)
+        return StudyArrival(t, sum(map(len, self.initial_cohorts.values())), "train")
+
+
+def _differ_visibly(one: HardwareCondition, other: HardwareCondition) -> bool:
+    water = 1000 * (one.gain - other.gain)
+    errors = water, one.offset - other.offset, one.cupping - other.cupping, one.ring - other.ring
+    return max(map(abs, errors)) >= VISIBLE_HU or abs(one.output - other.output) >= VISIBLE_OUTPUT
+
+
+def reacquire_patient(
+    source: DataSource,
+    samples: Sequence[Sample],
+    stored: Cohort,
+    study: AcquiredStudy,
+    usual: AcquisitionSettings,
+    generator: np.random.Generator,
+) -> Pixels:
+    """Simulate a new study of a patient.
+
+    If the source knows the true anatomy, the scan is simulated, with any settings. Otherwise the
+    stored images are rescanned. Images without CT numbers stay as they are.
+
+    Args:
+        stored: the existing images of `samples`
+        usual: the scanner's settings before any incident
+
+    Returns:
+        Pixels [k, n, n] in the unit of `stored`
+
+    Raises:
+        ScenarioError: E118 or E336 if stored images cannot be given the new settings
+    """
+    from p2pftl.scanner.synthetic.acquisition import simulate_acquisition  # imports torch
+
+    scanner = study.scanner
+    anatomy = source.load_anatomy(samples, scanner.slice_mm, scanner.kvp)
+    if anatomy is not None:
+        hu = anatomy.hu.astype(np.float64)  # so rounding gives the same image on every machine
+        return simulate_acquisition(
+            hu, scanner, anatomy.pixel_mm, generator, condition=study.condition
+        ).hu.numpy()
+    change = _find_change(study, usual, seed=int(generator.integers(2**63)))
+    if change == Rescan(kernels=change.kernels, seed=change.seed):
+        return stored.pixels
+    declared = StoredScan(kvp=usual.kvp, mas=usual.mas / usual.pitch, slice_mm=usual.slice_mm)
+    if source.can_rescan:
+        change = replace(change, declared=declared)
+        return source.read(attach_rescan(source, samples, change)).pixels
+    if stored.unit != "HU":
+        return stored.pixels
+    # The twin has not rescanned the images of a custom source, so all its settings describe them.
+    declared = replace(declared, kernels=(usual.kernel,), mas=usual.mas * usual.dose / usual.pitch)
+    return rescan_cohort(stored, replace(change, declared=declared)).pixels
+
+
+def _find_change(study: AcquiredStudy, usual: AcquisitionSettings, seed: int) -> Rescan:
+    scanner = study.scanner
+    for name in ("kvp", "slice_mm"):
+        if getattr(scanner, name) != getattr(usual, name):
+            problem = f"{name} of stored images cannot be changed"
+            fix = "use data: {use: synthetic_ct}, which can simulate new scans"
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, where="incidents", fix=fix)
+    kernel = scanner.kernel if study.has_new_kernel or scanner.kernel != usual.kernel else None
+    dose = scanner.mas * scanner.dose / (usual.mas * usual.dose)
+    return Rescan(kernel, dose, condition=study.condition, kernels=scanner.kernels, seed=seed)
 
 
 class _PatientQueue:

@@ -21,8 +21,12 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample, Shard, TrueAnatomy
 from p2pftl.scanner.synthetic.acquisition import simulate_acquisition
 from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
-from p2pftl.scanner.synthetic.reacquisition import AcquiredStudy, reacquire_patient
-from p2pftl.scanner.synthetic.study_stream import StudyArchive, StudyArrivalSettings
+from p2pftl.scanner.synthetic.study_stream import (
+    AcquiredStudy,
+    StudyArchive,
+    StudyArrivalSettings,
+    reacquire_patient,
+)
 from tests.support.toys import Grey
 
 SIDE, PIXEL_MM = 64, 4.0
@@ -376,8 +380,8 @@ def test_rescan_without_true_anatomy_rejects_protocol_change_or_higher_dose() ->
     assert noise(again(True, replace(USUAL, dose=2.0))) == pytest.approx(
         noise(again(True)) / math.sqrt(2), rel=0.06
     )
+    assert noise(again(False, replace(USUAL, kernel="bone"))) > noise(again(False))
     for change, reason in (
-        ({"kernel": "bone"}, "kernel of stored images"),
         ({"kvp": 100.0}, "kvp of stored images"),
         ({"slice_mm": 3.0}, "slice_mm of stored images"),
         ({"dose": 1.5}, "raised to 1.5 times"),
@@ -401,12 +405,12 @@ def test_rescan_leaves_non_hu_images_unchanged_and_rejects_unknown_pixel_size() 
         map(bytes, one.initial_cohorts["train"].pixels)
     )
     source, who = Cylinders(False), samples(0, 1)
-    with pytest.raises(DataError, match="E336"):
+    with pytest.raises(ScenarioError, match="E336"):
         reacquire_patient(
             source,
             who,
             replace(source.read(who), pixel_mm=0.0),
-            AcquiredStudy(),
+            AcquiredStudy(condition=HardwareCondition(output=0.9)),
             USUAL,
             make_generator(0),
         )

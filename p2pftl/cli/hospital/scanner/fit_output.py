@@ -51,6 +51,7 @@ def format_scanner_fit(fit: ScannerFit, twin: str) -> str:
         comments.append(f"POOR FIT: noise or MTF50 differs by more than {100 * TOLERANCE:g} %.")
     entry = fit.settings.describe()
     del entry["speed"]
+    entry["rescan"] = False  # the scanner's own images already show these settings
     kernels = {
         name: {"group": kernel.group, "mtf": [list(point) for point in kernel.mtf]}
         for name, kernel in fit.settings.kernels.items()

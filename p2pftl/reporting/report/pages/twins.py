@@ -23,7 +23,8 @@ MAX_SLICES = 24
 MAX_SLICE_BYTES = 900_000
 _SCANNER_COLUMNS = {
     "vendor": "vendor", "kernel": "kernel", "kvp": ">kVp", "dose": ">dose",
-    "slice_mm": ">slice, mm", "hu_offset": ">offset, HU", "seen": "scanners", "speed": ">speed",
+    "slice_mm": ">slice, mm", "hu_offset": ">offset, HU", "seen": "scanners",
+    "rescanned": "rescanned with", "speed": ">speed",
 }  # fmt: skip
 
 

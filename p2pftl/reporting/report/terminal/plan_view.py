@@ -248,6 +248,8 @@ def _build_twin_table(facts: PlanInfo) -> Table:
 
 def _format_plan_scanner(scanner: Mapping[str, Any]) -> str:
     """Describe a scanner's configuration, omitting unknown and default values."""
+    if "rescanned" in scanner:
+        return f"rescanned: {scanner['rescanned']}"
     if "vendor" not in scanner:
         return str(scanner.get("seen") or "-")
     parts = [scanner["vendor"], scanner["kernel"], f"{scanner['slice_mm']:g} mm"]
