@@ -207,11 +207,11 @@ def _fit_kernel(settings: AcquisitionSettings, scan: WaterScan, name: str) -> Ac
     group = _choose_kernel_group(scan)
     target = np.median([image["mtf"] for image in scan.slices], axis=0)
     mtf = target
-    settings = replace(settings, kernel=name, kernels={name: _build_kernel(group, mtf)})
+    settings = replace(settings, kernel=name, kernels={name: build_kernel(group, mtf)})
     for _ in range(MTF_STEPS):
         simulated = np.mean([_measure_mtf(view) for view in _simulate_views(settings, 2)], axis=0)
         mtf = mtf + target - simulated
-        settings = replace(settings, kernels={name: _build_kernel(group, mtf)})
+        settings = replace(settings, kernels={name: build_kernel(group, mtf)})
     return settings
 
 
@@ -227,7 +227,7 @@ def _choose_kernel_group(scan: WaterScan) -> BuiltInKernel:
     return min(BUILT_IN_KERNELS, key=lambda group: abs(compute_mtf50(group) - mtf50))
 
 
-def _build_kernel(group: BuiltInKernel, mtf: Pixels) -> Kernel:
+def build_kernel(group: BuiltInKernel, mtf: Pixels) -> Kernel:
     """Build a simulated reconstruction kernel from a modulation transfer function (MTF).
 
     `mtf` holds the values at `FREQUENCIES`. They are limited so that the kernel is valid.

@@ -459,8 +459,15 @@ def import_table(
 @app.command()
 def fit(
     places: Annotated[
-        list[Path], argument(metavar="FILES_OR_DIR", help="DICOM scan of a water phantom.")
+        list[Path],
+        argument(
+            metavar="FILES_OR_DIR", help="DICOM scan of a water phantom, or two series for --pair."
+        ),
     ],
+    pair: Annotated[
+        bool,
+        typer.Option("--pair", help="Measure two kernels on one scan reconstructed with both."),
+    ] = False,
     scanner: Annotated[
         str, typer.Option(metavar="NAME", help="Name of the twin in the scenario.")
     ] = "ct-01",
@@ -470,23 +477,31 @@ def fit(
 ) -> int:
     """Fit the simulated scanner to a real water phantom, and print its entry for a scenario.
 
-    Exits with code 1 if the simulated noise or MTF50 is more than 10 % off.
+    Exits with code 1 if the simulated noise or MTF50 is more than 10 % off. With --pair, it fits
+    the filters between two kernels instead, for rescanning stored images.
     """
     from p2pftl.cli.hospital.scanner.fit_output import (
+        format_kernel_pair_fit,
         format_scanner_fit,
         name_fitted_kernel,
         save_scanner_fit,
     )
     from p2pftl.hospital.simulator.fit import fit_scanner
+    from p2pftl.hospital.simulator.kernel_pair import fit_kernel_pair
     from p2pftl.topology.graph import check_names
 
     check_names([scanner], where="--scanner")
-    result = fit_scanner(places, name_fitted_kernel(scanner))
-    text = format_scanner_fit(result, scanner)
+    matches = True
+    if pair:
+        text = format_kernel_pair_fit(fit_kernel_pair(places))
+    else:
+        result = fit_scanner(places, name_fitted_kernel(scanner))
+        text = format_scanner_fit(result, scanner)
+        matches = result.matches
     if out:
         save_scanner_fit(text, out)
     print_text(text.rstrip())
-    return 0 if result.matches else PHANTOM_FAILED
+    return 0 if matches else PHANTOM_FAILED
 
 
 def _load_limits(file: Path | None) -> "QaPolicy | None":

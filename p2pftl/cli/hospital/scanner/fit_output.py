@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 import zlib
 from pathlib import Path
 
@@ -9,7 +10,9 @@ import yaml
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, describe_os_error
+from p2pftl.data.kernel_table import Gain
 from p2pftl.hospital.simulator.fit import TOLERANCE, ScannerFit
+from p2pftl.hospital.simulator.kernel_pair import KernelPairFit
 from p2pftl.reporting.results.formatting import format_count
 
 _ROWS = {
@@ -59,6 +62,33 @@ def format_scanner_fit(fit: ScannerFit, twin: str) -> str:
     text = "".join(f"# {line}\n" for line in comments)
     text += yaml.safe_dump({"twins": {twin: entry}}, sort_keys=False)
     return text + yaml.safe_dump({"kernels": kernels}, default_flow_style=None)
+
+
+def format_kernel_pair_fit(fit: KernelPairFit) -> str:
+    """Format two measured kernels as the section `kernels`, with the fit's quality in comments."""
+    tested = "on positions left out of a trial fit" if fit.positions > 1 else "on the same slice"
+    lines = [
+        f"# Fitted to {format_count(fit.positions, 'position')} of one scan.",
+        f"# RMS difference from the real images in the body, {tested}:",
+    ]
+    for one in fit.conversions:
+        line = f"# {one.old} to {one.new}: {one.difference:.1f} HU before"
+        if one.error is not None:
+            line += f", {one.error:.1f} HU after"
+        lines.append(line if one.is_usable else f"{line}. LEFT OUT: {one.old} lacks the detail.")
+    lines.append("kernels:")
+    for name, kernel in fit.kernels.items():  # quoted, because a name can look like a number
+        lines += [f'  "{name}":', f"    group: {kernel.group}"]
+        if kernel.mtf:
+            lines += ["    mtf:", _format_points(kernel.mtf, 6)]
+        for other, gain in kernel.gain_from.items():
+            lines += ["    gain_from:", f'      "{other}":', _format_points(gain, 8)]
+    return "\n".join(lines) + "\n"
+
+
+def _format_points(points: Gain, indent: int) -> str:
+    text = ", ".join(f"[{frequency:g},{value:g}]" for frequency, value in points)
+    return textwrap.indent(textwrap.fill(f"[{text}]"), " " * indent)
 
 
 def save_scanner_fit(text: str, path: Path) -> None:
