@@ -415,7 +415,14 @@ def _read_global_options(
 for panel, commands in {
     "Get started": (new, plan, run, doctor.doctor),
     "Compare methods": (compare.compare,),
-    "Use the results": (models.predict, models.evaluate, models.export, report, figures.figures),
+    "Use the results": (
+        models.predict,
+        models.evaluate,
+        models.what_if,
+        models.export,
+        report,
+        figures.figures,
+    ),
     "Check a scenario": (validate, schema),
     "Privacy and security": (audit.audit,),
     site.PANEL: (site.federate,),

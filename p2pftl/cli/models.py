@@ -1,4 +1,4 @@
-"""Define the `predict`, `evaluate` and `export` commands."""
+"""Define the `predict`, `evaluate`, `what-if` and `export` commands."""
 
 import re
 from enum import StrEnum
@@ -162,6 +162,103 @@ def evaluate(
     except OSError as error:
         raise make_write_error(page, error) from None
     print_text(f"report {page}, figures {figures}")
+    return 0
+
+
+@track_activity("rescanning the images")
+def what_if(
+    model: Annotated[
+        Path,
+        typer.Argument(metavar="MODEL", help="Model file, such as RUN/models/ct-01.safetensors."),
+    ],
+    data: Annotated[
+        Path,
+        typer.Argument(
+            metavar="DATA", help="Images as for predict, or labelled data as for evaluate."
+        ),
+    ],
+    dose: Annotated[
+        list[float] | None, option(metavar="SHARE", help="Share of the present dose. Repeatable.")
+    ] = None,
+    kernel: Annotated[
+        list[str] | None,
+        option(metavar="NAME", help="soft, standard, lung, bone, or one of --kernels. Repeatable."),
+    ] = None,
+    hu_offset: Annotated[
+        list[float] | None, option(metavar="HU", help="Shift of the CT numbers. Repeatable.")
+    ] = None,
+    kernels: Annotated[
+        Path | None, option(metavar="FILE", help="YAML file with kernels, as from twin fit.")
+    ] = None,
+    original_kernel: Annotated[
+        str | None, option(metavar="NAME", help="Kernel of the images that name no known one.")
+    ] = None,
+    pixel_mm: Annotated[
+        float | None, option(metavar="MM", help="Pixel size of pictures such as PNG.")
+    ] = None,
+    hu_window: Annotated[
+        tuple[float, float] | None,
+        option(metavar="CENTRE WIDTH", help="CT window of pictures. Default: the model's."),
+    ] = None,
+    max_flips: Annotated[
+        float, typer.Option(metavar="SHARE", help="Share of flipped decisions that is tolerated.")
+    ] = 0.05,
+    limits: Annotated[
+        Path | None, option(metavar="FILE", help="Your QA limits, as for twin watch.")
+    ] = None,
+    previews: Annotated[
+        bool, typer.Option("--previews", help="Show real patients' images on the page.")
+    ] = False,
+    out: Annotated[
+        Path,
+        typer.Option(metavar="FILE", help="Output page. Figures go to a .json file beside it."),
+    ] = Path("what-if.html"),
+    force: Annotated[bool, typer.Option("--force", help="Overwrite the results.")] = False,
+    trust: Trust = False,
+    device: DeviceOption = "auto",
+) -> int:
+    """Predict how many of a model's decisions flip with another kernel, dose or HU offset.
+
+    Without --dose, --kernel and --hu-offset, it tries a range of each. It needs no labels.
+    """
+    page = out if out.suffix == ".html" else Path(f"{out}.html")
+    figures = page.with_suffix(".json")
+    _check_are_free([page, figures], force)
+    from p2pftl.experiments.inference.trained_model import load_model, make_write_error
+    from p2pftl.experiments.validation.what_if import WhatIfOptions, run_what_if
+    from p2pftl.hospital.qa.limits_file import load_limits
+    from p2pftl.reporting.report.pages import what_if_report as report
+    from p2pftl.reporting.report.terminal.console import format_table
+    from p2pftl.scanner.qa.verdicts import QaLimits
+    from p2pftl.scenario.load import load_kernels
+
+    options = WhatIfOptions(
+        dose=dose or (),
+        kernel=kernel or (),
+        hu_offset=hu_offset or (),
+        kernels=load_kernels(kernels) if kernels else {},
+        original_kernel=original_kernel,
+        pixel_mm=pixel_mm,
+        hu_window=hu_window,
+        max_flips=max_flips,
+        previews=previews,
+        qa_limits=load_limits(limits).limits if limits else QaLimits(),
+    )
+    result = run_what_if(load_model(model, trust, device=device), data, options)
+    print_text(f"data {report.describe_data(result)}")
+    print_text(format_table(report.tabulate_outcomes(result)).rstrip())
+    print_text(report.describe_worst_change(result))
+    if tolerances := report.tabulate_tolerances(result):
+        print_text(f"Tolerance for {100 * max_flips:g} % of flips; it never widens a QA limit:")
+        print_text(format_table(tolerances).rstrip())
+    for note in report.list_limitations(result):
+        print_text(f"note {note}")
+    try:
+        report.write_what_if_report(result, page)
+    except OSError as error:
+        raise make_write_error(page, error) from None
+    shown = " (it shows patients' images)" if result.previews and not result.is_synthetic else ""
+    print_text(f"report {page}{shown}, figures {figures}")
     return 0
 
 

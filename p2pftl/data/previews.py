@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from pathlib import Path
 
 import numpy as np
@@ -47,6 +48,16 @@ def write_comparison(pair: Cohort, path: Path, title: str) -> None:
     title_row = _draw_captions((f"{title} (synthetic)",), 3 * side)
     captions = _draw_captions(("before", "after", f"change, +-{span:.0f} {unit}"), side)
     _save_png(np.vstack((title_row, captions, images)), path)
+
+
+def encode_image(cohort: Cohort, row: int) -> bytes:
+    """Return one grey image in its window, or the middle slice of a volume, as a PNG file."""
+    image = cohort.images([row])[0, 0]
+    if image.ndim == 3:
+        image = image[len(image) // 2]
+    content = io.BytesIO()
+    Image.fromarray(np.rint(image * 255).astype(np.uint8)).save(content, "PNG")
+    return content.getvalue()
 
 
 def _draw_captions(captions: tuple[str, ...], width: int) -> npt.NDArray[np.float32]:

@@ -83,7 +83,7 @@ SHORTENED = {
 }
 NIGHTLY_PAGES = (
     *("compare", "monitor-scanner", "predict", "privacy", "python", "resume"),
-    *("external-validation", "match-scanner", "run-folder", "segment"),
+    *("external-validation", "match-scanner", "rescan", "run-folder", "segment"),
 )
 BASE = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\n"
 
@@ -169,7 +169,7 @@ def run_tutorial(docs_folder: Path) -> None:
 def test_documented_commands_and_python_snippets_run(
     page: str, docs_folder: Path, examples: None
 ) -> None:
-    if page in ("docs/how-to/predict.md", "docs/how-to/external-validation.md"):
+    if Path(page).stem in ("predict", "external-validation", "rescan") and "how-to" in page:
         run_tutorial(docs_folder)
     save_files(page, docs_folder)
     output = "".join(carry_out(command) for command in commands(page))

@@ -160,6 +160,75 @@ class Model:
             raise trained_model.make_write_error(masks, error) from None
 
     @show_notices()
+    @show_progress()
+    def what_if(
+        self,
+        data: PathOrText,
+        *,
+        dose: float | Iterable[float] = (),
+        kernel: str | Iterable[str] = (),
+        hu_offset: float | Iterable[float] = (),
+        kernels: PathOrText | None = None,
+        original_kernel: str | None = None,
+        pixel_mm: float | None = None,
+        hu_window: tuple[float, float] | None = None,
+        max_flips: float = 0.05,
+        previews: bool = False,
+        out: PathOrText | None = None,
+    ) -> DataFrame:
+        """Return a table of how many decisions flip if the images are scanned with other settings.
+
+        Without `dose`, `kernel` and `hu_offset`, a range of each is tried. The first row is for
+        the stored images. The columns `flips` and, with labels, `sensitivity` and `specificity`
+        have their 95 % limits in `flips_low`, `flips_high` and so on. The table's `attrs` hold
+        the tolerances.
+
+        Args:
+            data: a file or folder of images; or a table, scenario or run folder, for their labels
+            dose: shares of the present dose
+            kernel: soft, standard, lung, bone, or names in `kernels`
+            hu_offset: shifts of the CT numbers in HU
+            kernels: YAML file with custom kernels, as `p2pftl twin fit` writes it
+            original_kernel: kernel of the images that name no known one
+            pixel_mm: pixel size of pictures such as PNG, in mm
+            hu_window: window (centre, width) in HU that pictures show; by default the model's
+            max_flips: share of flipped decisions that is tolerated
+            previews: whether the page shows real patients' images
+            out: HTML page to write or replace, with a .json file beside it; None for no files
+
+        Raises:
+            P2pftlError: E118 or E336 if the images cannot be rescanned in this way, E620 if the
+                model is no classifier, E613 for a value out of range, E3xx for unreadable data
+        """
+        from p2pftl.experiments.validation.what_if import WhatIfOptions, run_what_if
+        from p2pftl.reporting.report.pages import what_if_report
+        from p2pftl.scenario.load import load_kernels
+
+        options = WhatIfOptions(
+            dose=[*map(float, _list_values(dose))],
+            kernel=_list_values(kernel),
+            hu_offset=[*map(float, _list_values(hu_offset))],
+            kernels=load_kernels(Path(kernels).expanduser()) if kernels else {},
+            original_kernel=original_kernel,
+            pixel_mm=pixel_mm,
+            hu_window=hu_window,
+            max_flips=max_flips,
+            previews=previews,
+        )
+        result = run_what_if(self._trained, Path(data).expanduser(), options)
+        for note in what_if_report.list_limitations(result):
+            notices.info(f"note {note}")
+        if out:
+            page = Path(f"{str(out).removesuffix('.html')}.html").expanduser()
+            try:
+                what_if_report.write_what_if_report(result, page)
+            except OSError as error:
+                raise trained_model.make_write_error(page, error) from None
+        table = make_table(result.list_rows(), None)
+        table.attrs["tolerances"] = result.to_document()["tolerances"]
+        return table
+
+    @show_notices()
     def export(self, format: str = "torch", out: PathOrText | None = None) -> Path:
         """Export the model to a file that runs without p2pftl, and return the path.
 
@@ -189,6 +258,10 @@ class Model:
     def __repr__(self) -> str:
         outputs = ", ".join(self.card["classes"]) or "features"
         return f"<Model of {self.card['twin']}: {outputs} ({self.check})>"
+
+
+def _list_values(value: Any) -> list[Any]:
+    return [value] if _is_one_input(value) else [*value]
 
 
 def _is_one_input(value: object) -> bool:

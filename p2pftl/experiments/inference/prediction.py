@@ -34,6 +34,7 @@ from p2pftl.data.sources.domains import convert_to_8_bit
 from p2pftl.data.sources.image_file import FORMATS, PictureDecoder
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import BoxDecoder
+from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.volumes.cases import is_non_ct_channel
 from p2pftl.data.volumes.cohort import VolumeCohort, list_structure_labels
 from p2pftl.data.volumes.geometry import Array, Geometry
@@ -47,7 +48,7 @@ from p2pftl.data.volumes.mask_writer import Structures, write_masks
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.scales import HU
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
-from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
+from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume, rescan_volume
 from p2pftl.experiments.inference.card_checks import make_card_error
 from p2pftl.experiments.inference.covariate_table import read_covariates
 from p2pftl.experiments.inference.findings import (
@@ -98,7 +99,7 @@ _UNLISTED = (OUTPUTS, HEADER, "boxes", "patient", "frames")
 
 
 @dataclass(frozen=True)
-class _Origin:
+class InputOrigin:
     """The source of one network input: its file, DICOM header and box mapping.
 
     Attributes:
@@ -110,7 +111,7 @@ class _Origin:
     header: SliceHeader | None = None
 
 
-_Batches = Iterator[tuple[list[_Origin], Cohort]]
+_Batches = Iterator[tuple[list[InputOrigin], Cohort]]
 
 
 @dataclass(frozen=True)
@@ -230,12 +231,9 @@ def predict_files(
     """
     import torch
 
-    images = model.card["input"]
-    if "hu_window" in images and any(map(_has_dicom_files, paths)):
-        images = adapt_input_to_dicom(images)
+    images = choose_preprocessing(model, paths)
     by = choose_grouping_level(model, images, by)
     result = Predictions()
-    size = images.get("read_size") or images["size"]
     result.notes += [*model.list_notes(), *check_dataset_range(model), *_check_level(model, by)]
     if covariates := read_covariates(model, table):
         result.notes += covariates.notes
@@ -244,7 +242,7 @@ def predict_files(
             for path in paths:
                 _write_masks(model, path, masks, result)
         else:
-            for origins, cohort in _read_inputs(paths, images | {"size": size}, by, result.notes):
+            for origins, cohort in read_input_batches(paths, images, by, result.notes):
                 inputs = prepare_input(model, cohort)
                 if covariates:
                     found = [covariates.look_up(one.row["file"], one.header) for one in origins]
@@ -260,6 +258,14 @@ def predict_files(
     _report_familiarity(model, result)
     result.build_table(model, by)
     return result
+
+
+def choose_preprocessing(model: TrainedModel, paths: Sequence[Path]) -> InputPreprocessingInfo:
+    """Return the settings with which a model reads the files in `paths`."""
+    images = model.card["input"]
+    if "hu_window" in images and any(map(_has_dicom_files, paths)):
+        images = adapt_input_to_dicom(images)
+    return images | {"size": images.get("read_size") or images["size"]}
 
 
 def _has_dicom_files(path: Path) -> bool:
@@ -320,7 +326,7 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Pred
     The images are rounded like the training images: to whole HU, or else to whole grey levels.
     """
     read_covariates(model, None)  # raises if the model needs covariates
-    origins = [_Origin({"image": k}, lambda boxes: boxes) for k in range(len(pixels))]
+    origins = [InputOrigin({"image": k}, lambda boxes: boxes) for k in range(len(pixels))]
     labels = np.zeros(len(pixels), np.int64)
     form = model.card["input"]
     cohort = Cohort(np.rint(pixels).astype(np.uint8), labels, "grey", is_colour=pixels.ndim == 4)
@@ -384,7 +390,7 @@ def _flag_unfamiliar(model: TrainedModel, features: Floats, count: int) -> list[
 
 
 def _tabulate_predictions(
-    model: TrainedModel, origins: list[_Origin], cohort: Cohort
+    model: TrainedModel, origins: list[InputOrigin], cohort: Cohort
 ) -> Iterator[Row]:
     """Yield one table row per image or, for a detector, per box.
 
@@ -420,8 +426,12 @@ def _restore_image_boxes(sides: tuple[int, int], size: int, boxes: Boxes) -> Box
     return (boxes / size * (sides * 2)).astype(np.float32)
 
 
-def _read_inputs(
-    paths: Sequence[Path], images: InputPreprocessingInfo, by: str, notes: list[str]
+def read_input_batches(
+    paths: Sequence[Path],
+    images: InputPreprocessingInfo,
+    by: str,
+    notes: list[str],
+    rescan: Rescanner | None = None,
 ) -> _Batches:
     """Read the files in `paths`, and yield batches of network inputs with their origins.
 
@@ -430,17 +440,21 @@ def _read_inputs(
     if images["slices"] or images["unit"] != "HU":
         for path in paths:
             yield from (_read_volume_inputs if images["slices"] else _read_image_files)(
-                path, images, notes
+                path, images, notes, rescan
             )
     elif images.get("series") and by in ("study", "patient"):
-        yield from _read_slices(paths, images, notes, get_series_choice(images))
+        yield from _read_slices(paths, images, notes, get_series_choice(images), rescan)
     else:
         for path in paths:
-            yield from _read_slices([path], images, notes, SeriesChoice())
+            yield from _read_slices([path], images, notes, SeriesChoice(), rescan)
 
 
 def _read_slices(
-    paths: Sequence[Path], images: InputPreprocessingInfo, notes: list[str], choice: SeriesChoice
+    paths: Sequence[Path],
+    images: InputPreprocessingInfo,
+    notes: list[str],
+    choice: SeriesChoice,
+    rescan: Rescanner | None,
 ) -> _Batches:
     """Read DICOM slices, and yield batches of their origins and pixels."""
     size = get_image_size(images)
@@ -453,7 +467,7 @@ def _read_slices(
         else:
             files.append(ListedFile(path, str(path)))
     reader.notes.totals["files"] = len(files) + len(reader.notes.reasons["files"])
-    slices = _decode_slices(reader, files, size)
+    slices = _decode_slices(reader, files, size, rescan)
     is_empty = True
     while batch := [*islice(slices, BATCH)]:
         origins, facts, pixels = zip(*batch, strict=True)
@@ -468,8 +482,8 @@ def _read_slices(
 
 
 def _decode_slices(
-    reader: FolderReader, files: Sequence[ListedFile], size: int
-) -> Iterator[tuple[_Origin, SliceMetadata, Array]]:
+    reader: FolderReader, files: Sequence[ListedFile], size: int, rescan: Rescanner | None
+) -> Iterator[tuple[InputOrigin, SliceMetadata, Array]]:
     """Yield each usable slice with its pixels, [size, size] int16 HU; a file is decoded once."""
     slices = reader.read_headers(files)
     chosen = {*map(id, reader.choose_series(slices))}  # only a filter, to keep the file order
@@ -477,20 +491,22 @@ def _decode_slices(
     for file, group in groupby(track_items("predicting slices", slices), key=lambda s: s.file):
         entries = [*group]
         with reader.notes.skip_on_error("slices", len(entries)):
-            decoded = SliceDecoder(size).decode(file)
+            decoded = SliceDecoder(size).decode(file, rescan)
             for entry in entries:
                 if facts := reader.record_decoded_slice(entry, decoded.facts):
                     reader.notes.reasons["slices"] += entry.reasons
                     row = {"file": str(file.path), "frame": entry.header.frame + 1}
                     row |= {"study": entry.header.study, "series": entry.header.series}
-                    row |= {"patient": _name_patient(entry.header), "frames": entry.header.frames}
-                    origin = _Origin(
+                    row |= {"patient": name_patient(entry.header), "frames": entry.header.frames}
+                    origin = InputOrigin(
                         row, partial(_restore_slice_boxes, entry.header, size), entry.header
                     )
                     yield origin, facts, decoded.arrays["hu"][entry.header.frame]
 
 
-def _read_image_files(path: Path, images: InputPreprocessingInfo, notes: list[str]) -> _Batches:
+def _read_image_files(
+    path: Path, images: InputPreprocessingInfo, notes: list[str], rescan: Rescanner | None
+) -> _Batches:
     """Read image files such as PNG or JPEG, and yield the origin and pixels of each."""
     found = list_files_and_zip_members(path) if is_folder(path) else [path]
     own = WarningCollector()
@@ -503,7 +519,7 @@ def _read_image_files(path: Path, images: InputPreprocessingInfo, notes: list[st
     for number, file in enumerate(track_items("predicting images", files), 1):
         with own.skip_on_error("files"):
             image = decoder.decode(
-                ListedFile(file, describe_file_by_position(path, number, len(files)))
+                ListedFile(file, describe_file_by_position(path, number, len(files))), rescan
             )
             pixels = image.arrays["pixels"]
             is_empty = False
@@ -515,7 +531,7 @@ def _read_image_files(path: Path, images: InputPreprocessingInfo, notes: list[st
                 own.reasons["files"].append(MADE_GREY)
             restore = partial(_restore_image_boxes, image.facts.size, get_image_size(images))
             cohort = Cohort(pixels[None], np.zeros(1, np.int64), "grey", is_colour=is_colour)
-            yield [_Origin({"file": str(file)}, restore)], cohort
+            yield [InputOrigin({"file": str(file)}, restore)], cohort
     if is_empty:
         fix = (
             "this model was trained on ordinary images: give it PNG or JPEG, not DICOM or NIfTI."
@@ -525,16 +541,18 @@ def _read_image_files(path: Path, images: InputPreprocessingInfo, notes: list[st
     notes += own.format_warnings()
 
 
-def _read_volume_inputs(path: Path, images: InputPreprocessingInfo, notes: list[str]) -> _Batches:
+def _read_volume_inputs(
+    path: Path, images: InputPreprocessingInfo, notes: list[str], rescan: Rescanner | None
+) -> _Batches:
     """Read CT volumes, and yield the origin and the fixed-size network input of each."""
     slices = images["slices"]
     assert slices is not None
     size = get_image_size(images)
     window = get_window(images)
     decoder = BoxDecoder((slices, size, size), get_spacing(images), window)
-    for volume, hu, geometry in _read_volumes(path, images, notes):
+    for volume, hu, geometry in _read_volumes(path, images, notes, rescan):
         box = decoder.crop_around_patient(hu, geometry)[None]
-        origin = _Origin(
+        origin = InputOrigin(
             _name_volume(volume), header=None if volume.nifti else volume.read_first_header()
         )
         yield [origin], Cohort(box, np.zeros(1, np.int64), "HU", window)
@@ -548,14 +566,14 @@ def _name_volume(volume: VolumeFiles) -> Row:
     return {"file": str(volume.paths[0]), "study": header.study, "series": header.series}
 
 
-def _name_patient(header: SliceHeader) -> str:
+def name_patient(header: SliceHeader) -> str:
     if header.patient and header.issuer:
         return f"{header.patient} of {header.issuer}"
     return header.patient
 
 
 def _read_volumes(
-    path: Path, images: InputPreprocessingInfo, notes: list[str]
+    path: Path, images: InputPreprocessingInfo, notes: list[str], rescan: Rescanner | None = None
 ) -> Iterator[tuple[VolumeFiles, Array, Geometry]]:
     """Yield the DICOM series and NIfTI files in a folder or file that pass the checks.
 
@@ -580,7 +598,7 @@ def _read_volumes(
             finder.check_volumes([volume], [error], get_window(images))
             continue
         if finder.check_volumes([volume], [facts], get_window(images)):
-            yield volume, hu, facts.geometry
+            yield volume, rescan_volume(hu, volume, facts, rescan), facts.geometry
     if not finder.volume_count:
         raise finder.notes.make_no_usable_data_error("CT volume", str(path))
     notes += finder.format_notes()

@@ -61,12 +61,12 @@ def pool_predictions_by_group(model: TrainedModel, rows: Sequence[Row], by: str)
     Raises:
         UsageError: E613 if an image has no identifier for that level
     """
-    names = [_name_group(row, by) for row in rows]
+    names = [name_group(row, by) for row in rows]
     if missing := sum(not all(name.values()) for name in names):
         problem = f"{missing} of {len(rows)} images have no {by} identifier"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="give DICOM files, or use --by image")
     return [
-        _name_group(rows[group[0]], "folder")  # easier to recognise than UIDs
+        name_group(rows[group[0]], "folder")  # easier to recognise than UIDs
         | names[group[0]]
         | pool_group_predictions(model, [rows[k] for k in group])
         for group in group_rows(tuple(name.values()) for name in names)
@@ -81,7 +81,7 @@ def pool_group_predictions(model: TrainedModel, rows: Sequence[Row]) -> Row:
     if pooling := model.pooling:
         outputs = np.stack([row[OUTPUTS] for row in rows])
         series = encode_keys_as_integers(
-            row.get("series") or _name_group(row, "folder")["folder"] for row in rows
+            row.get("series") or name_group(row, "folder")["folder"] for row in rows
         )
         bags = Bags(model.label_unit, np.zeros(len(rows), np.int64), series, pooling)
         pooled = bags.pool(outputs)
@@ -106,7 +106,7 @@ def add_group_predictions(model: TrainedModel, rows: Sequence[Row]) -> None:
     if not model.is_classifier:
         return
     for by in ("series", "study"):
-        named = [row for row in rows if all(_name_group(row, by).values())]
+        named = [row for row in rows if all(name_group(row, by).values())]
         keys = LEVEL_COLUMNS[by]
         predictions = {
             tuple(map(r.get, keys)): r["prediction"]
@@ -138,7 +138,7 @@ def _find_key_rows(bags: Bags, outputs: Any, pooled: Any) -> Rows:
     return np.array([*dict.fromkeys(found)], np.int64)
 
 
-def _name_group(row: Row, by: str) -> dict[str, str]:
+def name_group(row: Row, by: str) -> dict[str, str]:
     if by == "folder":
         return {by: str(Path(row.get("file", "")).parent)}
     return {key: row.get(key, "") for key in LEVEL_COLUMNS[by]}

@@ -30,7 +30,7 @@ from p2pftl.reporting.results.evaluation.prediction_set import HeldOutSet, RunPr
 from p2pftl.reporting.results.evaluation.predictions import MAX_SUBGROUPS, list_largest_subgroups
 from p2pftl.reporting.results.evaluation.summary import summarize_classifier, summarize_detector
 
-_ON_SPLITS = f"{codes.PATIENT_IDENTITY} no patients are named"  # nothing is split here
+NOTE_ON_SPLITS = f"{codes.PATIENT_IDENTITY} no patients are named"  # nothing is split here
 _FURTHER_METRICS = (
     Metric("sensitivity", description="mean over the labels, at a probability of one half"),
     Metric("specificity", description="mean over the labels, at a probability of one half"),
@@ -67,7 +67,9 @@ def evaluate_model(
         "model": {key: model.card[key] for key in ("run", "twin", "digest", "synthetic")},
         "classes": model.data.classes,
         "data": _describe_data(data) | {"unfamiliar": unfamiliar},
-        "data_notes": [note for note in data.catalogue.notes if not note.startswith(_ON_SPLITS)],
+        "data_notes": [
+            note for note in data.catalogue.notes if not note.startswith(NOTE_ON_SPLITS)
+        ],
         "caveats": caveats,
         "warnings": [*_list_warnings(data, unfamiliar)],
         "evaluation": {"unit": data.prediction_unit, "pooling": pooling, **scores},
