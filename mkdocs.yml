@@ -85,6 +85,7 @@ nav:
           - how-to/experiments.md
           - how-to/monitor-scanner.md
           - how-to/match-scanner.md
+          - how-to/rescan.md
       - Protect:
           - how-to/privacy.md
           - how-to/publish.md
@@ -113,6 +114,7 @@ nav:
       - results/faults.md
       - results/defences.md
       - results/privacy.md
+      - results/rescan.md
       - results/joining.md
       - results/forgers.md
       - performance.md

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import argparse
 import os
+import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from p2pftl.errors import P2pftlError
 from studies.measure import copy_scenarios, run_experiment
-from studies.pages import list_pages, write_pages
+from studies.pages import PAGES, list_pages, write_pages
 from studies.study import NAMES, load_study, write_results
 
 REPEATS = 5
@@ -28,6 +29,8 @@ def measure_study(name: str, data: Path, out: Path) -> None:
         print(f"{name}: {key}", flush=True)
         results[key] = run_experiment(experiment, scenarios, out / key)
     write_results(name, results)
+    for picture in study.pictures:
+        shutil.copy(out / picture, PAGES)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

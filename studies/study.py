@@ -55,12 +55,14 @@ class Study:
     Attributes:
         measure: returns the results that no comparison of runs gives, from the folder of the
             scenarios, a work folder, and a number of repeats
+        pictures: files that `measure` writes to the work folder, and that the page shows
     """
 
     experiments: Mapping[str, Experiment]
     build_tables: Callable[[Results], Mapping[str, Table]]
     build_panels: Callable[[Results], Sequence[Chart]]
     measure: Callable[[Path, Path, int], Results] = lambda scenarios, out, repeats: {}
+    pictures: Sequence[str] = ()
 
 
 def get_folder(name: str) -> Path:

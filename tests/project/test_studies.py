@@ -132,6 +132,30 @@ def test_finished_variant_is_run_again_only_if_its_scenario_changed(tmp_path: Pa
     assert run(rounds=2) != first
 
 
+def check_rescan_results(results: Results) -> None:
+    assert len(results["kernels"]) == 4
+    for name, one in results["kernels"].items():
+        assert one["error"] <= (10 if name.endswith(("to B", "to B40f")) else 20)
+        assert one["correlation"] >= 0.9
+        assert one["real_flips"] > 0.03
+        assert one["predicted_flips"] == pytest.approx(one["real_flips"], abs=0.03)
+    for one in results["dose"].values():
+        assert one["ratios"][1] == pytest.approx(2, rel=0.2)
+
+
+def test_stored_rescan_results_match_real_reconstructions() -> None:
+    check_rescan_results(read_results("rescan"))
+
+
+@pytest.mark.nightly
+def test_what_if_predicts_the_flips_of_real_reconstructions(
+    real_data: Path, tmp_path: Path
+) -> None:
+    require_hub_model("timm/resnet18.a1_in1k")
+    scenarios = copy_scenarios("rescan", real_data, tmp_path)
+    check_rescan_results(load_study("rescan").measure(scenarios, tmp_path, 1))
+
+
 @pytest.mark.nightly
 @each_study
 def test_shortened_experiment_produces_all_result_tables(
