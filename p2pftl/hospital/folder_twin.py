@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from p2pftl.data.cohort import Catalogue
 from p2pftl.hospital.ledger.exclusions import drop_excluded_samples
 from p2pftl.hospital.membership.site import Site
+from p2pftl.hospital.privacy.patients import protects_patients
 from p2pftl.hospital.privacy.sealed_cohort import hash_samples
 from p2pftl.hospital.privacy.twin_ledger import TwinLedger
 from p2pftl.scenario.participant_factory import ParticipantFactory
@@ -31,7 +32,10 @@ class FolderTwinFactory:
 
     def __call__(self, name: str) -> Twin:
         factory = self.factory
-        catalogue, shard = drop_excluded_samples(self.site, self.catalogue, factory.shards[name])
+        by_image = not protects_patients(factory.scenario, self.catalogue)
+        catalogue, shard = drop_excluded_samples(
+            self.site, self.catalogue, factory.shards[name], by_image=by_image
+        )
         has_shrunk = len(catalogue.samples) < len(self.catalogue.samples)
         if has_shrunk:
             shards = {name: shard}

@@ -25,7 +25,7 @@ from p2pftl.hospital.pacs.training_data import (
     make_source_for_stored_studies,
     select_series,
 )
-from p2pftl.hospital.privacy.patients import needs_patient_ids
+from p2pftl.hospital.privacy.patients import needs_patient_ids, protects_patients
 from p2pftl.hospital.privacy.sealed_cohort import get_sealed_data_hashes
 from p2pftl.hospital.privacy.twin_ledger import TwinLedger
 from p2pftl.hospital.site_split import split_patients
@@ -102,7 +102,8 @@ def list_received_studies(
         series, notes = _limit_series(series, scenario, site.config.twins[name].max_samples)
         catalogue, more = _list_valid_series(scenario, name, series)
         shard = split_patients(site, scenario, catalogue, keep=keep)
-        catalogue, shard = drop_excluded_samples(site, catalogue, shard)
+        by_image = not protects_patients(scenario, catalogue)
+        catalogue, shard = drop_excluded_samples(site, catalogue, shard, by_image=by_image)
         return StudySnapshot(catalogue, shard, (*notes, *more, *catalogue.notes))
     except DataError as error:
         if error.code == codes.DISK_FULL:

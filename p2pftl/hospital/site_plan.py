@@ -39,6 +39,7 @@ from p2pftl.hospital.privacy.patients import (
     drop_unidentified_studies,
     group_files_into_patients,
     needs_patient_ids,
+    protects_patients,
     scope_file_names_to_twin,
 )
 from p2pftl.hospital.privacy.sealed_cohort import is_sealed, keep_sealed_samples
@@ -335,7 +336,7 @@ def load_twin_data(
     shard = split_patients(site, scenario, catalogue, keep=keep)
     if not names_patients:
         catalogue = scope_file_names_to_twin(catalogue, name)
-    catalogue, shard = _drop_withdrawn_files(site, source, catalogue, shard)
+    catalogue, shard = _drop_withdrawn_files(site, scenario, catalogue, shard)
     if purpose == "run":
         catalogue, shard = keep_sealed_samples(site, name, catalogue, shard)
     if purpose != "search" and len(shard.train) > twin.max_samples:
@@ -354,10 +355,12 @@ def load_twin_data(
 
 
 def _drop_withdrawn_files(
-    site: Site, source: DataSource, catalogue: Catalogue, shard: Shard
+    site: Site, scenario: Scenario, catalogue: Catalogue, shard: Shard
 ) -> tuple[Catalogue, Shard]:
     """Leave out withdrawn samples, and delete the pixels that were cached to recognise them."""
-    kept, shard = drop_excluded_samples(site, catalogue, shard)
+    source = scenario.data.source
+    by_image = not protects_patients(scenario, catalogue)
+    kept, shard = drop_excluded_samples(site, catalogue, shard, by_image=by_image)
     if files := {one.file for one in catalogue.samples} - {one.file for one in kept.samples}:
         assert isinstance(source, SiteSource)
         source.open_cache().delete_entries(files)

@@ -9,7 +9,7 @@ from p2pftl.cli.hospital.site import DEFAULT_FOLDER, ExperimentName, SiteFolder,
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.progress import track_activity
-from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.core.utils.terminal_text import format_count, print_text
 
 if TYPE_CHECKING:
     from p2pftl.hospital.consortium.experiments import SiteExperiment
@@ -23,15 +23,25 @@ def seal(
     continuous: Annotated[
         bool, typer.Option("--continuous", help="Also release later patients, in batches.")
     ] = False,
+    same_patients: Annotated[
+        bool,
+        typer.Option(
+            "--same-patients", help="Count IDs that share an image as one person, for good."
+        ),
+    ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Seal without a prompt.")] = False,
 ) -> int:
     """Show this site's patients and their privacy cost, and fix them as the cohort to share."""
     from p2pftl.hospital.consortium.experiments import find_experiment
     from p2pftl.hospital.consortium.restore import end_hold
+    from p2pftl.hospital.consortium.sealing import confirm_same_patients
     from p2pftl.hospital.ledger.ledger_file import is_unused_copy
     from p2pftl.hospital.membership.site import open_site
 
     target = find_experiment(open_site(folder), experiment)
+    if same_patients:
+        count = format_count(confirm_same_patients(target), "ID")
+        print_text(f"linked {count} to the budget or the withdrawal of another ID")
     shown = _show_cohort(target, continuous=continuous)
     if confirms_copy := is_unused_copy(target.site):
         print_text(

@@ -13,7 +13,7 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Sample
+from p2pftl.data.cohort import Catalogue, Sample
 from p2pftl.hospital.admission import find_run_folder
 from p2pftl.hospital.consortium.experiments import SiteExperiment
 from p2pftl.hospital.data_locations import check_data_locations
@@ -29,8 +29,10 @@ from p2pftl.hospital.pacs.training_data import (
 )
 from p2pftl.hospital.privacy.budget import plan_statistics_privacy_cost
 from p2pftl.hospital.privacy.cohort_checks import (
+    check_no_aliases,
     check_private_cohort,
     check_twins_agree_on_patients,
+    confirm_aliases,
 )
 from p2pftl.hospital.privacy.composition import (
     ReleaseCost,
@@ -38,7 +40,11 @@ from p2pftl.hospital.privacy.composition import (
     fits_budget,
     read_release_costs,
 )
-from p2pftl.hospital.privacy.patients import find_privacy_charges, needs_patient_ids
+from p2pftl.hospital.privacy.patients import (
+    find_privacy_charges,
+    needs_patient_ids,
+    protects_patients,
+)
 from p2pftl.hospital.privacy.sealed_cohort import hash_samples
 from p2pftl.hospital.privacy.twin_ledger import TrainingPatients
 from p2pftl.hospital.received import list_received_studies, use_received_studies
@@ -81,6 +87,7 @@ def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -
     _check_can_seal(experiment, is_continuous=is_continuous)
     cohorts, digests = list_cohorts(experiment, "seal")
     check_twins_agree_on_patients({name: one.catalogue for name, one in cohorts.items()})
+    check_no_aliases(site, _select_protected(cohorts))
     notes = [f"{name}: {note}" for name, one in cohorts.items() for note in one.catalogue.notes]
     if site.config.pacs:
         with closing(site.open_store()) as store:
@@ -93,6 +100,26 @@ def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -
     return CohortSealPreview(
         seal, _tabulate_classes(cohorts), _tabulate_costs(experiment, cohorts), notes
     )
+
+
+def confirm_same_patients(experiment: SiteExperiment) -> int:
+    """Record for good that IDs with a common image are one person, and count these IDs.
+
+    Raises:
+        P2pftlError: if the cohort is refused for another reason
+    """
+    cohorts, _ = list_cohorts(experiment, "seal")
+    catalogues = _select_protected(cohorts)
+    check_twins_agree_on_patients(catalogues)
+    return confirm_aliases(experiment.site, catalogues)
+
+
+def _select_protected(cohorts: Mapping[str, Federation]) -> dict[str, Catalogue]:
+    return {
+        name: one.catalogue
+        for name, one in cohorts.items()
+        if protects_patients(one.scenario, one.catalogue)
+    }
 
 
 def list_cohorts(

@@ -39,6 +39,14 @@ def record_withdrawn_samples(
     record_decisions(site, "withdrawn mark", {_mark(site, content): "" for content in contents})
 
 
+def withdraw_names(
+    site: SiteFiles, ledger: Transaction, identities: Iterable[SampleIdentity]
+) -> None:
+    """Exclude the patients of these samples, without committing the transaction."""
+    marks = {_mark(site, b"name " + name): "" for own in identities for name in own.patient}
+    ledger.write_decisions("withdrawn mark", marks)
+
+
 def count_exclusions(ledger: Transaction) -> int:
     """Return a number that grows with every withdrawal and rejection note."""
     sql = "SELECT count(*) FROM decisions WHERE kind IN ('withdrawn mark', ?, ?, ?)"
@@ -50,8 +58,14 @@ def mask_excluded_samples(
     ledger: Transaction,
     patients: Sequence[Hashable],
     identities: Sequence[SampleIdentity],
+    *,
+    by_image: bool = True,
 ) -> list[bool]:
-    """Return for each sample whether it is withdrawn or recalled, given its patient key."""
+    """Return for each sample whether it is withdrawn or recalled, given its patient key.
+
+    With `by_image`, a withdrawn image also counts under another ID. A private release must not use
+    that, because one patient would remove the images of others. See `privacy.aliases`.
+    """
     pseudonyms = {
         *hash_given_ids(key for kind in BLOCKLISTS for key in ledger.read_decisions(kind))
     }
@@ -63,22 +77,28 @@ def mask_excluded_samples(
         patient
         for patient, own in samples
         if any(_mark(site, one) in marks for one in own.given_ids)
+        or any(_mark(site, b"name " + name) in marks for name in own.patient)
     }
     return [
         patient in named
         or not pseudonyms.isdisjoint(own.given_ids)
-        or _mark(site, b"".join(own.images)) in marks
+        or (by_image and _mark(site, b"".join(own.images)) in marks)
         for patient, own in samples
     ]
 
 
 def drop_excluded_samples(
-    site: SiteFiles, catalogue: Catalogue, shard: Shard
+    site: SiteFiles, catalogue: Catalogue, shard: Shard, *, by_image: bool = True
 ) -> tuple[Catalogue, Shard]:
     """Remove the withdrawn and recalled samples from a twin's data, and count them in a note."""
     patients = [sample.patient for sample in catalogue.samples]
     with open_transaction(site) as ledger:
-        is_excluded = mask_excluded_samples(site, ledger, patients, catalogue.identities)
+        mask = partial(mask_excluded_samples, site, ledger, patients, catalogue.identities)
+        is_excluded = mask(by_image=by_image)
+        if not by_image and (copies := sum(mask()) - sum(is_excluded)):
+            count = format_count(copies, "withdrawn image")
+            note = f"other patient IDs have {count}; withdraw these IDs too, or remove the images"
+            catalogue = replace(catalogue, notes=(*catalogue.notes, note))
     if not any(is_excluded):
         return catalogue, shard
     note = f"{format_count(sum(is_excluded), 'image')} of withdrawn patients left out"

@@ -200,6 +200,10 @@ class Host:
                 get_sealed_data_hashes(self._seal.latest, self.name)
             )
             self._link.check_for_new_studies()
+            if self._seal.is_suspended:  # no round will load the operator's corrections
+                self._load_studies(self._link)
+        assert self._ledger is not None
+        self._ledger.review_seal()
         return self._seal.has_changed
 
     def begin_round(self, begins_cycle: bool) -> None:
@@ -211,7 +215,8 @@ class Host:
         if self._link:
             self._load_studies(self._link)
             self._link.begin_round(begins_cycle)
-        if self._seal:
+        if self._seal and self._ledger:
+            self._ledger.review_seal()
             self._seal.begin_round()
         if self._ledger:
             self._check_withdrawals()

@@ -21,6 +21,7 @@ from p2pftl.hospital.privacy.composition import (
     find_reporting_delta,
     read_patient_costs,
 )
+from p2pftl.hospital.privacy.patients import protects_patients
 from p2pftl.hospital.privacy.sealed_cohort import CohortSealTracker, hash_samples
 from p2pftl.hospital.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
 from p2pftl.learning.standardisation import find_standardised_head
@@ -46,7 +47,7 @@ def plan_statistics_privacy_cost(plan: Federation, fingerprint: bytes) -> Privac
         is_summed = scenario.secure_aggregation is not None
         return replace(release, is_batched=is_summed and scenario.sends_statistics_once)
     # A guarantee per image or block does not protect a patient, whose epsilon then stays infinite.
-    if privacy.unit == "patient" and plan.catalogue.group == "patient":
+    if protects_patients(scenario, plan.catalogue):
         release = replace(release, epsilon=privacy.epsilon or math.inf, delta=privacy.delta)
     if scenario.releases_private_statistics:
         return replace(release, is_batched=True, batch_epsilon=privacy.plan_release()[1])

@@ -9,16 +9,21 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping
+from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Catalogue
+from p2pftl.data.cache.decode_cache import DecodeCache
+from p2pftl.data.cohort import Catalogue, SampleIdentity
+from p2pftl.data.faults import Fault, format_fault_list, summarize_faults
 from p2pftl.hospital.holdout import find_recorded_parts
 from p2pftl.hospital.ledger.ledger_file import has_ledger, open_transaction, read_decisions
 from p2pftl.hospital.membership.site import Site
+from p2pftl.hospital.privacy import aliases
 from p2pftl.hospital.privacy.composition import read_patient_costs
-from p2pftl.hospital.privacy.patients import find_ledger_numbers
+from p2pftl.hospital.privacy.patients import find_ledger_numbers, protects_patients
 from p2pftl.hospital.privacy.public_images import check_public_images_at_member
 from p2pftl.hospital.site_split import split_patients
 from p2pftl.scenario.schema import Scenario
@@ -39,6 +44,11 @@ def check_private_cohort(site: Site, scenario: Scenario, catalogue: Catalogue) -
         return
     if catalogue.group == "patient" and has_ledger(site):
         _check_one_key_per_ledger_patient(site, catalogue)
+    if scenario.uses_dp_sgd and protects_patients(scenario, catalogue):  # it has no seal
+        with open_transaction(site) as ledger:
+            rows = aliases.find_withdrawn_copies(site, ledger, *_join_patients({"": catalogue}))
+        files = [catalogue.samples[row].file for row in rows]
+        _refuse_files(site, files, aliases.make_withdrawn_copy_error())
     if scenario.releases_test_scores:
         _check_test_images_are_new(site, scenario, catalogue)
 
@@ -62,6 +72,46 @@ def check_twins_agree_on_patients(catalogues: Mapping[str, Catalogue]) -> None:
         if len({name for name, _ in group}) < len(group):
             problem = "a patient has images that another twin lists under several patient IDs"
             raise DataError(codes.DUPLICATE_IMAGE, problem, where=twin, fix=_ONE_ID)
+
+
+def check_no_aliases(site: Site, catalogues: Mapping[str, Catalogue]) -> None:
+    """Raise E306 if an ID has an image that is withdrawn, released or listed under another ID."""
+    patients, identities = _join_patients(catalogues)
+    with open_transaction(site) as ledger:
+        withdrawn = aliases.find_withdrawn_copies(site, ledger, patients, identities)
+        shared = aliases.find_shared_images(site, ledger, patients, identities)
+    files = [sample.file for one in catalogues.values() for sample in one.samples]
+    _refuse_files(site, [files[row] for row in withdrawn], aliases.make_withdrawn_copy_error())
+    problem = "an image has another patient ID in an earlier release or at another twin"
+    fix = "if both are one person, run p2pftl site seal --same-patients; else remove the image"
+    error = DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
+    _refuse_files(site, [files[row] for row in shared], error)
+
+
+def confirm_aliases(site: Site, catalogues: Mapping[str, Catalogue]) -> int:
+    """Record that the IDs which `check_no_aliases` refuses are second names, and count them."""
+    with open_transaction(site) as ledger:
+        count = aliases.link_aliases(site, ledger, *_join_patients(catalogues))
+        ledger.commit()
+    return count
+
+
+def _join_patients(catalogues: Mapping[str, Catalogue]) -> tuple[list[str], list[SampleIdentity]]:
+    """Return the patient key and the identity of every sample of several twins."""
+    keys = [f"{twin} {one.patient}" for twin, own in catalogues.items() for one in own.samples]
+    return keys, [identity for own in catalogues.values() for identity in own.identities]
+
+
+def _refuse_files(site: Site, files: list[str], error: DataError) -> None:
+    """Raise `error` if there are any files, and list them for the operator."""
+    if not files:
+        return
+    faults = [Fault(error, Path(file)) for file in files]
+    summary = summarize_faults(faults)
+    cache = DecodeCache(str(site.folder), str(site.folder / SITE_CACHE))
+    if listed := cache.save_fault_list(format_fault_list(faults)):
+        summary.fix += f". The files are listed in {listed}"
+    raise summary
 
 
 def _check_one_key_per_ledger_patient(site: Site, catalogue: Catalogue) -> None:

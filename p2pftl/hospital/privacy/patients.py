@@ -41,7 +41,7 @@ def assign_patient_numbers(
     owners = []
     marks = []
     for patient, identity in zip(patients, identities, strict=True):
-        own = _list_marks(key, identity)
+        own = list_marks(key, identity)
         owners += [str(patient)] * len(own)
         marks += own
     # Group patients who share a mark, or whose marks belong to the same ledger patient.
@@ -88,13 +88,13 @@ def register_batch(
     charged = set()
     for rows in group_rows(patients):
         own = [identities[row] for row in rows]
-        marks = {mark for one in own for mark in _list_marks(key, one)}
+        marks = {mark for one in own for mark in list_marks(key, one)}
         numbers = {known[mark] for mark in marks if mark in known}
         if patients[rows[0]] in released:
             numbers = numbers or {next(unused)}
             charged |= numbers
         else:
-            marks = {mark for one in own for mark in _list_marks(key, replace(one, images=()))}
+            marks = {mark for one in own for mark in list_marks(key, replace(one, images=()))}
         if numbers:
             number = max(sorted(numbers), key=lambda number: counts.get(number, 0))
             ledger.write("INSERT OR IGNORE INTO marks VALUES (?, ?)", [(m, number) for m in marks])
@@ -118,7 +118,7 @@ def find_ledger_numbers(
 ) -> list[set[int]]:
     """Return the ledger's patients that each sample matches by ID or image, changing nothing."""
     known: dict[bytes, int] = dict(ledger.query("SELECT mark, patient FROM marks"))
-    return [{known[mark] for mark in _list_marks(key, one) if mark in known} for one in identities]
+    return [{known[mark] for mark in list_marks(key, one) if mark in known} for one in identities]
 
 
 def find_privacy_charges(
@@ -144,7 +144,7 @@ def find_privacy_charges(
     return charges
 
 
-def _list_marks(key: bytes, identity: SampleIdentity) -> list[bytes]:
+def list_marks(key: bytes, identity: SampleIdentity) -> list[bytes]:
     """Return the keyed hashes of a sample's patient names and images."""
     names = [compute_keyed_hash(key, b"patient", name) for name in identity.patient]
     images = [compute_keyed_hash(key, b"image", image) for image in identity.images]
@@ -154,6 +154,11 @@ def _list_marks(key: bytes, identity: SampleIdentity) -> list[bytes]:
 def compute_keyed_hash(key: bytes, purpose: bytes, content: bytes) -> bytes:
     """Return a keyed hash (HMAC) that cannot be linked to a patient without the site's key."""
     return hmac.digest(key, b"ledger " + purpose + b" " + content, "sha256")[:16]
+
+
+def protects_patients(scenario: Scenario, catalogue: Catalogue) -> bool:
+    """Return whether differential privacy covers whole patients, rather than images or nothing."""
+    return bool(scenario.privacy and scenario.privacy.unit == catalogue.group == "patient")
 
 
 def needs_patient_ids(site: Site, twin: str, scenario: Scenario) -> bool:

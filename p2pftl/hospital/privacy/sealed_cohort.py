@@ -36,6 +36,7 @@ class CohortSealTracker:
         latest: the seal at the last call of `refresh`
         in_use: the seal that covers the data of the current round, or None
         withdrawn: those of `loaded` that have been withdrawn since
+        is_suspended: whether the operator must first decide on an alias, see `aliases`
     """
 
     decisions: DecisionStore
@@ -45,15 +46,17 @@ class CohortSealTracker:
     latest: Seal | None = None
     in_use: Seal | None = None
     withdrawn: frozenset[bytes] = frozenset()
+    is_suspended: bool = False
 
     @property
     def state(self) -> SealState:
         if self.latest is None or self.twin not in self.latest.digests:
             return "unsealed"
-        if self.latest == self.at_start or self.loaded is None:
-            return "ready"
-        differing = self.loaded ^ self.latest.digests[self.twin]
-        return "ready" if differing <= self.withdrawn else "outdated"
+        if self.latest != self.at_start and self.loaded is not None:
+            differing = self.loaded ^ self.latest.digests[self.twin]
+            if not differing <= self.withdrawn:
+                return "outdated"
+        return "unsealed" if self.is_suspended else "ready"
 
     @property
     def has_changed(self) -> bool:

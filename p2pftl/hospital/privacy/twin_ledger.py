@@ -65,7 +65,7 @@ import json
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress
 
 import numpy as np
@@ -79,6 +79,7 @@ from p2pftl.hospital.ledger.exclusions import count_exclusions, mask_excluded_sa
 from p2pftl.hospital.ledger.ledger_file import Transaction, open_transaction, read_decisions
 from p2pftl.hospital.ledger.restore_hold import hold_releases, make_hold_error, read_hold_reason
 from p2pftl.hospital.membership.site import SITE_FILE, Site
+from p2pftl.hospital.privacy import aliases
 from p2pftl.hospital.privacy.composition import (
     ReleaseCost,
     fits_budget,
@@ -179,6 +180,7 @@ class TwinLedger(ReleaseLedger):
         self.seal = seal
         self.samples: tuple[Catalogue, Shard] | None = None
         self._checked_exclusions = 0  # so many are known not to concern `samples`
+        self._reviewed_at: int | None = None  # the ledger's serial number at `review_seal`
         self._site = site
         self._release = release
         self._twin = twin
@@ -203,12 +205,14 @@ class TwinLedger(ReleaseLedger):
         self.samples = catalogue, shard
         self.unbooked = TrainingPatients.from_shard(catalogue, shard)
         self._checked_exclusions = 0
+        self._reviewed_at = None
 
     def has_excluded_samples(self) -> bool:
         """Return whether any of the loaded samples has been withdrawn or recalled since.
 
         Raises:
-            UsageError: E655 if the site was restored
+            P2pftlError: E655 if the site was restored, E306 if DP-SGD would use an image that was
+                withdrawn under another ID
         """
         with open_transaction(self._site) as ledger:
             if reason := read_hold_reason(self._site):
@@ -218,10 +222,46 @@ class TwinLedger(ReleaseLedger):
                 return False
             catalogue, _ = self.samples
             patients = [sample.patient for sample in catalogue.samples]
-            if any(mask_excluded_samples(self._site, ledger, patients, catalogue.identities)):
+            loaded = self._site, ledger, patients, catalogue.identities
+            if any(mask_excluded_samples(*loaded, by_image=not self._release.delta)):
                 return True
+            if not self.is_batched and aliases.find_withdrawn_copies(*loaded):
+                raise aliases.make_withdrawn_copy_error()
         self._checked_exclusions = count
         return False
+
+    def review_seal(self) -> None:
+        """Suspend the seal for as long as a patient who could be released is an alias."""
+        if self.seal is None or self.samples is None:
+            return
+        catalogue, shard = self.samples
+        if self._site.config.limits.share_scores:
+            shard = replace(shard, train=shard.train + shard.test)
+        with open_transaction(self._site) as ledger:
+            ((serial,),) = ledger.query("SELECT max(serial) FROM history")
+            if serial == self._reviewed_at:
+                return
+            has_alias = self._has_alias(ledger, TrainingPatients.from_shard(catalogue, shard))
+        self._reviewed_at = serial
+        if has_alias and not self.seal.is_suspended:
+            self.notes.append(
+                f"{self._twin} releases nothing while an image has two patient IDs;"
+                " p2pftl site seal says what to do"
+            )
+        self.seal.is_suspended = has_alias
+
+    def _has_alias(self, ledger: Transaction, training: TrainingPatients) -> bool:
+        """Return whether the sealed cohort has an alias that has not paid under its own ID."""
+        is_declined = self._release.federation in ledger.read_decisions("declined")
+        if self.seal is None or not self._release.delta or is_declined:
+            return False
+        cohort = self._site, ledger, training.keys, training.identities
+        rows = aliases.find_withdrawn_copies(*cohort) + aliases.find_shared_images(*cohort)
+        if not rows:
+            return False
+        names = [replace(one, images=()) for one in training.identities]
+        charges = find_privacy_charges(ledger, self._site.secret, training.keys, names)
+        return any(self._name not in charges[training.keys[row]] for row in rows)
 
     def allows_release(self) -> bool:
         with open_transaction(self._site) as ledger:
@@ -281,6 +321,8 @@ class TwinLedger(ReleaseLedger):
             return np.zeros(len(cohort), np.bool_)
         training = TrainingPatients.from_cohort(cohort)
         with open_transaction(self._site) as ledger:
+            if self._has_alias(ledger, training):
+                return np.zeros(len(cohort), np.bool_)
             released, exhausted = self._find_ineligible(ledger, training)
             withdrawn = set(compress(training.keys, self._mask_excluded(ledger, training)))
         self._note_held_back({"without enough privacy budget left": len(exhausted)})
@@ -301,6 +343,8 @@ class TwinLedger(ReleaseLedger):
             if self._may_have_forgotten(ledger) or (chosen and not self._is_permitted(ledger)):
                 return False
             if self._mask_excluded(ledger, training)[rows].any():
+                return False
+            if chosen and self._has_alias(ledger, training):
                 return False
             # Check again under the lock: another twin may have charged these patients meanwhile.
             released, exhausted = self._find_ineligible(ledger, training)
