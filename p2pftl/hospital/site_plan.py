@@ -15,6 +15,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Shard, SiteSource
+from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.sources.by_patient import refuse_blocks
 from p2pftl.hospital.holdout import get_declared_classes, list_site_samples
@@ -42,7 +43,11 @@ from p2pftl.hospital.privacy.patients import (
     protects_patients,
     scope_file_names_to_twin,
 )
-from p2pftl.hospital.privacy.sealed_cohort import is_sealed, keep_sealed_samples
+from p2pftl.hospital.privacy.sealed_cohort import (
+    find_unsealed_files,
+    is_sealed,
+    keep_sealed_samples,
+)
 from p2pftl.hospital.received import (
     check_models_for_pacs_results,
     list_received_studies,
@@ -322,7 +327,7 @@ def load_twin_data(
     source = scenario.data.source
     if not may_refuse and hasattr(source, "broken"):
         source = replace(source, broken="skip")  # type: ignore[type-var]
-    catalogue = list_site_samples(source, scenario.seed)
+    catalogue = _list_folder(source, scenario.seed, site, name, purpose)
     if needs_patient_ids(site, name, scenario):
         catalogue = drop_unidentified_studies(catalogue, name)
     if may_refuse:
@@ -352,6 +357,17 @@ def load_twin_data(
     ]
     catalogue = replace(catalogue, notes=(*catalogue.notes, *notes))
     return build_site_federation(scenario, catalogue, {name: shard})
+
+
+def _list_folder(
+    source: DataSource, seed: int, site: Site, name: str, purpose: ListingPurpose
+) -> Catalogue:
+    """List a twin's samples so that no file from after the seal hides a sealed patient."""
+    if purpose == "seal" or not isinstance(source, DicomSource):
+        return list_site_samples(source, seed)
+    if purpose == "search" and not (complete := list_site_samples(source, seed)).objection:
+        return complete
+    return list_site_samples(replace(source, unsealed=find_unsealed_files(site, name)), seed)
 
 
 def _drop_withdrawn_files(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from p2pftl.data.cohort import SampleIdentity
 from p2pftl.data.patients import hash_table_ids
 from p2pftl.hospital.admission import find_run_folder
@@ -30,9 +32,10 @@ def find_patient_in_folders(site: Site, patient_id: str) -> list[SampleIdentity]
     wanted = set(hash_table_ids([patient_id]))
     found = []
     for consent in list_consents(site)[-1:]:
+        member = replace(site, experiment=consent.terms.experiment_key)
         for name in list_data_locations(site):
             terms = read_extracted_terms(find_run_folder(site, consent.terms))
-            data = load_twin_data(*terms, site, name, keep=False, purpose="search")
+            data = load_twin_data(*terms, member, name, keep=False, purpose="search")
             found += [own for own in data.catalogue.identities if wanted & {*own.given_ids}]
     return found
 

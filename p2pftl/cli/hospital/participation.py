@@ -13,7 +13,7 @@ from p2pftl.core.utils.terminal_text import format_count, print_text
 
 if TYPE_CHECKING:
     from p2pftl.hospital.consortium.experiments import SiteExperiment
-    from p2pftl.hospital.membership.decisions import Seal
+    from p2pftl.hospital.consortium.sealing import CohortSealPreview
 
 
 @track_activity("listing the cohort")
@@ -71,7 +71,7 @@ def offer_seal(target: "SiteExperiment") -> None:
         _record_seal(target, shown)
 
 
-def _show_cohort(target: "SiteExperiment", *, continuous: bool) -> "Seal":
+def _show_cohort(target: "SiteExperiment", *, continuous: bool) -> "CohortSealPreview":
     """Print a cohort and its cost, and return the seal for exactly these patients."""
     from p2pftl.hospital.consortium.sealing import preview_cohort_to_seal
 
@@ -81,15 +81,17 @@ def _show_cohort(target: "SiteExperiment", *, continuous: bool) -> "Seal":
     print_table(preview.costs)
     for note in preview.notes:
         print_text(f"note {note}")
-    return preview.seal
+    return preview
 
 
-def _record_seal(target: "SiteExperiment", shown: "Seal") -> None:
+def _record_seal(target: "SiteExperiment", shown: "CohortSealPreview") -> None:
     from p2pftl.hospital.membership.decisions import DecisionStore
 
     name = target.terms.name
-    continuous = shown.is_continuous
-    DecisionStore(target.site.folder, target.site.experiment).record_cohort_seal(shown)
+    continuous = shown.seal.is_continuous
+    decisions = DecisionStore(target.site.folder, target.site.experiment)
+    decisions.record_sealed_files(shown.files)
+    decisions.record_cohort_seal(shown.seal)
     later = "follow in batches, at the same cost" if continuous else "stay out until the next seal"
     print_text(f"sealed the cohort of {name}; later patients {later}")
     if (pacs := target.site.config.pacs) and not continuous:

@@ -38,6 +38,9 @@ from p2pftl.data.tables import GuessedEncodingWarning, PatientAliasWarning, Tabl
 PatientReader = Callable[[], Listing]
 """Lists the items of one patient, or raises a `DataError` if the patient has no usable item."""
 
+Division = Mapping[str, PatientReader | DataError]
+"""The reader of each key. Input that fits several patients has an objection instead."""
+
 NAME_THE_PATIENTS = "list the images in a table with the columns file,label,patient"
 
 

@@ -143,14 +143,17 @@ class Dicom(DicomSource, FileSource):
         files = reader.list_dicom_files(self.path, manifest)
         return self._list_files(reader, files, manifest, self._read_annotations())
 
-    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
+    def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
         """Divide the files, the lines of the table and the boxes by patient."""
         by_patient.refuse_blocks(self.block)
         table = read_table(self.manifest, allow_ragged=True) if self.manifest else None
         boxed = self._read_annotations()
         patients = divide_slices(self.path, table, self._make_patient_reader(FolderReader))
-        readers: dict[str, by_patient.PatientReader] = {}
+        readers: dict[str, by_patient.PatientReader | DataError] = {}
         for key, own in patients.items():
+            if isinstance(own, DataError):
+                readers[key] = own
+                continue
             paths = [*dict.fromkeys(entry.file.path for entry in own.slices)]
             lines = table.select_lines(own.lines) if table else None
             places = _collect_box_keys(own.slices) if boxed else set()

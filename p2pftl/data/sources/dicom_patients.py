@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -26,11 +26,12 @@ class PatientSlices:
     lines: set[int] = field(default_factory=set)
 
 
-def divide_slices(root: str, table: Table | None, reader: FolderReader) -> dict[str, PatientSlices]:
+def divide_slices(
+    root: str, table: Table | None, reader: FolderReader
+) -> Mapping[str, PatientSlices | DataError]:
     """Give each slice to the patient that its table line names, or else its header.
 
-    Raises:
-        DataError: E334 if the id in a line matches several PatientIDs
+    A line whose id matches several PatientIDs goes to nobody, and gives E334 under the key "".
     """
     patients: dict[str, PatientSlices] = defaultdict(PatientSlices)
     if table is None:
@@ -38,19 +39,22 @@ def divide_slices(root: str, table: Table | None, reader: FolderReader) -> dict[
             patients[_find_key(entry)].slices.append(entry)
         return patients
     cells = dict(table.lines)
-    has_ids = bool(find_id_column(table)[1])
-    owners: dict[int, str] = {}
-    for entry, number in _match_lines(root, table, reader):
-        if has_ids and owners.setdefault(number, entry.header.patient) != entry.header.patient:
-            problem = "several patients have the id in this line, so it belongs to none of them"
-            fix = "name their studies by a unique StudyInstanceUID or by folder, or remove the line"
-            raise DataError(
-                codes.INVALID_MANIFEST, problem, where=f"{table.name}:{number}", fix=fix
-            )
-        if key := cells[number]["patient"] if has_patient_column(table) else _find_key(entry):
+    matches = [*_match_lines(root, table, reader)]
+    ambiguous = set()
+    if find_id_column(table)[1]:
+        owners = {number: entry.header.patient for entry, number in matches}
+        ambiguous = {number for entry, number in matches if owners[number] != entry.header.patient}
+    for entry, number in matches:
+        key = cells[number]["patient"] if has_patient_column(table) else _find_key(entry)
+        if key and number not in ambiguous:
             patients[key].slices.append(entry)
             patients[key].lines.add(number)
-    return patients
+    if not ambiguous:
+        return patients
+    problem = "several patients have the id in this line, so it belongs to none of them"
+    fix = "name their studies by a unique StudyInstanceUID or by folder, or remove the line"
+    where = f"{table.name}:{min(ambiguous)}"
+    return {**patients, "": DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)}
 
 
 def _find_key(entry: ListedSlice) -> str:

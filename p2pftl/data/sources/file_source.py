@@ -54,7 +54,7 @@ class FileSource(SiteSource):
         """Find and decode the images or volumes, and record the faults of single files."""
 
     @abstractmethod
-    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
+    def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
         """Return a reader for each patient's key, which holds only that patient's input.
 
         Raises:
@@ -94,20 +94,21 @@ class FileSource(SiteSource):
         notes = survey.notes
         by_patient.refuse_guessed_table(notes.findings)
         classes = self._name_classes_of_survey(survey)
-        readers = self.divide_by_patient(classes)
+        division = self.divide_by_patient(classes)
+        readers = {key: own for key, own in division.items() if not isinstance(own, DataError)}
         keys = sorted(readers, key=lambda key: (natural_sort_key(key), key))
         patients = [own for key in keys if (own := by_patient.read_patient(key, readers[key]))]
         items = [item for own in patients for item in self._clean_patient(own, classes, notes)]
         by_patient.sort_like_survey(items, survey)
         notes.raise_collected_errors()
         listing = replace(survey, items=items)
-        objection = None
+        objection = next((own for own in division.values() if isinstance(own, DataError)), None)
         try:
             by_patient.check_readings_agree(survey, patients)
             by_patient.check_patients_are_distinct(listing, self)
             by_patient.check_classes_are_common(listing, self)
         except DataError as error:
-            objection = error.with_traceback(None)
+            objection = objection or error.with_traceback(None)
         if not items:
             thing = survey.unit.removesuffix("s")
             raise objection or notes.make_no_usable_data_error(thing, survey.where)

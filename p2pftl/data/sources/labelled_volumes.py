@@ -29,6 +29,7 @@ from p2pftl.data.sources.volume_source import (
     VolumeSample,
     VolumeSource,
     build_volume_listing,
+    object_to_mixed_folders,
 )
 from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.tables import Table, read_table
@@ -139,12 +140,13 @@ class LabelledVolumes(VolumeSource):
         )
         return self._list_volumes(manifest, finder)
 
-    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
+    def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
         """Divide the lines of the table by their column `patient`, PatientID or path."""
         root = Path(self.path or Path(self.manifest).parent).expanduser()
         table = read_table(self.manifest, allow_ragged=True)
         tables = by_patient.divide_table(table, root, lambda path, _: self._find_patient_key(path))
-        return {key: partial(self._read_patient, own) for key, own in tables.items()}
+        readers = {key: partial(self._read_patient, own) for key, own in tables.items()}
+        return object_to_mixed_folders(readers)
 
     def _read_patient(self, table: Table) -> Listing:
         manifest = by_patient.parse_patient_table(table, self.path, self)

@@ -22,6 +22,7 @@ from p2pftl.data.dicom.patient_ids import (
     remove_institution_suffix,
 )
 from p2pftl.data.findings import summarize_skip_reasons
+from p2pftl.data.sources.by_patient import Division
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.listing import (
     ListedItem,
@@ -39,6 +40,7 @@ from p2pftl.data.volumes.volume_reader import (
 )
 
 Spacing = Annotated[float, Interval(ge=0.1, le=50)]
+_SEVERAL_IDS = "\0"  # a key that no patient or path has
 
 
 @dataclass(frozen=True)
@@ -78,8 +80,7 @@ class VolumeSource(DicomSource, FileSource):
     def _find_patient_key(self, path: Path) -> str:
         """Return the PatientID of the volumes in a file or folder, or else the path.
 
-        Raises:
-            DataError: E306 if the folder has several PatientIDs
+        A folder with several PatientIDs gets a key that `object_to_mixed_folders` recognises.
         """
         finder = self._make_patient_reader(VolumeFinder)
         files = []
@@ -89,9 +90,7 @@ class VolumeSource(DicomSource, FileSource):
         ids = {entry.header.patient for entry in finder.read_headers(files)}
         ids = {one for one in ids if not is_placeholder_id(one)}
         if len(ids) > 1:
-            problem = "one folder has several PatientIDs, but differential privacy needs one"
-            fix = "give each patient a folder, or name the patients in a column patient"
-            raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
+            return _SEVERAL_IDS
         return min(ids, default=str(path))
 
     def _load(
@@ -105,6 +104,16 @@ class VolumeSource(DicomSource, FileSource):
             if decoded.facts.checksum != sample.checksum:
                 raise make_files_changed_error(sample.files.where)
             yield decoded
+
+
+def object_to_mixed_folders(readers: Division) -> Division:
+    """Replace the reader of the folders that have several PatientIDs by the objection E306."""
+    if _SEVERAL_IDS not in readers:
+        return readers
+    problem = "one folder has several PatientIDs, but differential privacy needs one"
+    fix = "give each patient a folder, or name the patients in a column patient"
+    error = DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
+    return {**readers, _SEVERAL_IDS: error}
 
 
 def build_volume_listing(

@@ -26,6 +26,7 @@ from p2pftl.data.sources.volume_source import (
     VolumeSample,
     VolumeSource,
     build_volume_listing,
+    object_to_mixed_folders,
 )
 from p2pftl.data.volumes.accounts import VoxelOutcome, explain_mask_changes, format_counts
 from p2pftl.data.volumes.case_reader import CaseDecoder, CaseMetadata, find_case_files
@@ -140,20 +141,15 @@ class Volumes(VolumeSource):
         cases = cast("Sequence[_CaseSample]", catalogue.samples)
         return replace(catalogue, samples=tuple(replace(one, nested=nested) for one in cases))
 
-    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
+    def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
         """Divide the cases by their column `patient`, PatientID or path."""
         # A faulty line is an error here, because a repeated line would displace another patient's.
         listing = list_cases(self.path, self.manifest, self.site_by).select_sites(self.sites)
-        if listing.has_unnamed_lines:
-            problem = "some lines name no patient, but differential privacy needs all or none"
-            raise DataError(
-                codes.PATIENT_IDENTITY, problem, where="data", fix="fill the column patient"
-            )
         indices = defaultdict(list)
         for index, case in enumerate(listing.cases):
             key = case.patient if listing.names_patients else self._find_patient_key(case.image)
             indices[key].append(index)
-        return {
+        readers = {
             key: partial(
                 self._read_patient,
                 replace(listing, cases=tuple(listing.cases[k] for k in own)),
@@ -161,6 +157,14 @@ class Volumes(VolumeSource):
             )
             for key, own in indices.items()
         }
+        if listing.has_unnamed_lines:
+            problem = "some lines name no patient, but differential privacy needs all or none"
+            fix = "fill the column patient"
+            return {
+                **readers,
+                "": DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix),
+            }
+        return object_to_mixed_folders(readers)
 
     def _read_patient(self, listing: CaseList, indices: Sequence[int]) -> Listing:
         return self._list_volumes(listing, indices, self._make_patient_reader(VolumeFinder))

@@ -14,11 +14,12 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, Sample
+from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.hospital.admission import find_run_folder
 from p2pftl.hospital.consortium.experiments import SiteExperiment
 from p2pftl.hospital.data_locations import check_data_locations
 from p2pftl.hospital.ledger.ledger_file import open_transaction
-from p2pftl.hospital.membership.decisions import DecisionStore, Seal
+from p2pftl.hospital.membership.decisions import DecisionStore, Seal, SealedFiles
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.pacs.expiry import mark_as_used
 from p2pftl.hospital.pacs.pull_problems import describe_pull_problems
@@ -45,7 +46,7 @@ from p2pftl.hospital.privacy.patients import (
     needs_patient_ids,
     protects_patients,
 )
-from p2pftl.hospital.privacy.sealed_cohort import hash_samples
+from p2pftl.hospital.privacy.sealed_cohort import hash_samples, list_files_to_seal
 from p2pftl.hospital.privacy.twin_ledger import TrainingPatients
 from p2pftl.hospital.received import list_received_studies, use_received_studies
 from p2pftl.hospital.site_plan import (
@@ -54,6 +55,7 @@ from p2pftl.hospital.site_plan import (
     load_site_scenario,
     load_twin_data,
     read_extracted_terms,
+    reload_data_source,
 )
 from p2pftl.hospital.site_run import is_federation_over
 from p2pftl.reporting.results.table import Table
@@ -69,6 +71,7 @@ class CohortSealPreview:
     """
 
     seal: Seal
+    files: SealedFiles
     classes: Table
     costs: Table
     notes: Sequence[str]
@@ -85,6 +88,9 @@ def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -
     """
     site = experiment.site
     _check_can_seal(experiment, is_continuous=is_continuous)
+    files = SealedFiles(paths={})
+    if isinstance(reload_data_source(find_run_folder(site, experiment.terms)), DicomSource):
+        files = list_files_to_seal(site)  # first, so that the checks see every one of them
     cohorts, digests = list_cohorts(experiment, "seal")
     check_twins_agree_on_patients({name: one.catalogue for name, one in cohorts.items()})
     check_no_aliases(site, _select_protected(cohorts))
@@ -98,7 +104,7 @@ def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     seal = Seal(digests=digests, is_continuous=is_continuous)
     return CohortSealPreview(
-        seal, _tabulate_classes(cohorts), _tabulate_costs(experiment, cohorts), notes
+        seal, files, _tabulate_classes(cohorts), _tabulate_costs(experiment, cohorts), notes
     )
 
 

@@ -1,6 +1,7 @@
 """Store what an operator has decided about an experiment, apart from consenting to its terms.
 
     consents/EXPERIMENT.seal        the cohort that may be released (`site seal`)
+    consents/EXPERIMENT.files       the files that the data folders held at that time
     consents/EXPERIMENT.prolonged   a later end date that the operator has approved
 
 A decline (`site decline`) is in the privacy ledger, so that no restore undoes it. A running node
@@ -37,6 +38,15 @@ class Seal(StrictModel):
 
     digests: dict[Name, frozenset[bytes]]
     is_continuous: bool = False
+
+
+class SealedFiles(StrictModel):
+    """Keyed hashes of the paths in each twin's folder at the time of the seal.
+
+    They are not part of `Seal`, which a waiting node reads every second.
+    """
+
+    paths: dict[Name, frozenset[bytes]]
 
 
 class DeclinedExperiment(StrictModel):
@@ -86,6 +96,14 @@ class DecisionStore:
         This replaces any earlier seal.
         """
         self._write("seal", seal)
+
+    def read_sealed_files(self) -> SealedFiles | None:
+        """Read which files the data folders held at the latest seal, if that is recorded."""
+        return _read_record(self._locate("files"), SealedFiles)
+
+    def record_sealed_files(self, files: SealedFiles) -> None:
+        """Save which files the data folders hold. Call this before `record_cohort_seal`."""
+        self._write("files", files)
 
     def read_extended_end_date(self) -> Prolongation | None:
         """Read the experiment's extended end date, if the operator has approved one.

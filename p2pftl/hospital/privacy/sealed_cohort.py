@@ -7,15 +7,18 @@ relabelled later stay out until the next seal. Data that are withdrawn leave at 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, Sample, Shard
-from p2pftl.hospital.membership.decisions import DecisionStore, Seal
+from p2pftl.data.manifest import list_table_paths
+from p2pftl.hospital.membership.decisions import DecisionStore, Seal, SealedFiles
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.privacy.patients import compute_keyed_hash
 
@@ -96,6 +99,38 @@ def is_sealed(site: Site, twin: str) -> bool:
     """Return whether the operator has sealed a fixed list of samples for a twin."""
     seal = DecisionStore(site.folder, site.experiment).read_cohort_seal()
     return bool(get_sealed_data_hashes(seal, twin))
+
+
+def list_files_to_seal(site: Site) -> SealedFiles:
+    """List the present files of the twins that read DICOM from folders."""
+    twins = [name for name, twin in site.config.twins.items() if not twin.learns_from_scanner]
+    return SealedFiles(paths={name: frozenset(_hash_paths(site, name)) for name in twins})
+
+
+def find_unsealed_files(site: Site, twin: str) -> frozenset[str]:
+    """Return the absolute paths of the files that a twin's folder has gained since the seal.
+
+    A DICOM file finds its table line by its folder or header. A new one could thus join the line of
+    a sealed patient, and change how that patient is read.
+    """
+    sealed = DecisionStore(site.folder, site.experiment).read_sealed_files()
+    if not (sealed and twin in sealed.paths and is_sealed(site, twin)):
+        return frozenset()
+    present = _hash_paths(site, twin)
+    return frozenset(os.path.abspath(present[key]) for key in present.keys() - sealed.paths[twin])
+
+
+def _hash_paths(site: Site, twin: str) -> dict[bytes, Path]:
+    """Map a keyed hash to each file of a twin. The hashes survive a move of the whole folder."""
+    settings = site.config.twins[twin]
+    root = Path(settings.path or settings.manifest or "").expanduser()
+    if root.is_file() and root.suffix.lower() != ".zip":  # a table beside its files
+        root = root.parent
+    secret = site.secret
+    return {
+        compute_keyed_hash(secret, b"path", os.fsencode(os.path.relpath(file, root))): file
+        for file in list_table_paths(str(root))
+    }
 
 
 def hash_samples(site: Site, catalogue: Catalogue) -> list[bytes]:
