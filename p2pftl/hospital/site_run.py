@@ -49,7 +49,7 @@ from p2pftl.hospital.node.network_view import build_network_view
 from p2pftl.hospital.node.node import TICK_SECONDS, Node
 from p2pftl.hospital.node.remote_events import RemoteEventFeed, explain_absence
 from p2pftl.hospital.node.status_accumulator import StatusAccumulator
-from p2pftl.hospital.node.sum_waiting import get_secure_sum_wait_status
+from p2pftl.hospital.node.sum_waiting import get_secure_sum_wait_status, list_declined_members
 from p2pftl.hospital.node.view import VIEW_FILE, NetworkView, serve_metrics
 from p2pftl.hospital.organiser import get_today
 from p2pftl.hospital.preflight import check_disk
@@ -324,7 +324,13 @@ class _SiteRun:
         if (self.folder / MODELS_FOLDER).is_dir():
             ended.lines.append(f"models {self.folder / MODELS_FOLDER}")
         # Leave a marker file, so that the next start knows that the federation is over.
-        if self._is_over and not self.node.presence.list_unfinished_twins():
+        declined = list_declined_members(self.node.presence)
+        if self._is_over and declined and get_today() <= self.admission.ends:
+            ended.lines.append(
+                f"the sum lacks the share of {', '.join(declined)}, which declined. It completes"
+                f" at no further cost if all its sites run their nodes by {self.admission.ends}"
+            )
+        elif self._is_over and not (declined or self.node.presence.list_unfinished_twins()):
             (self.folder / FINISHED_FILE).touch()
         elif self._is_over and get_today() > self.admission.ends:
             (self.folder / EXPIRED_FILE).touch()

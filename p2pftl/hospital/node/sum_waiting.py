@@ -106,8 +106,9 @@ class SecureSumWaitStatus(StrictModel):
             yield "The sum of the test scores needs the noise of a site that has left", advice, ""
         elif "declined" in others.values():
             advice = (
-                "A site that has declined pays nothing more if it starts its node. If it will not,"
-                " the organiser can remove it, which abandons any open sum and its budget:"
+                "A site that has declined pays nothing more if it starts its node. Otherwise a run"
+                " without cycles soon ends, and keeps the sum for a later start. Removing the site"
+                " abandons the sum and its budget:"
             )
             yield (
                 f"{subject} waits for {names}",
@@ -172,7 +173,9 @@ def get_secure_sum_wait_status(presence: PresenceTracker) -> SecureSumWaitStatus
     if not outline.secure_sum:
         return _find_wait_for_seals(presence)
     running = presence.find_running()
-    roster = {name for twin in running & releases.keys() for name in releases[twin].open_sum}
+    # Twins that have given up on a declined member still hold their masked values.
+    holders = presence.find_awaited_twins() if list_declined_members(presence) else running
+    roster = {name for twin in holders & releases.keys() for name in releases[twin].open_sum}
     cards = presence.list_awaited_cards()
     if roster:
         cards = [card for card in presence.board.members.listed.cards if roster & card.seats.keys()]
@@ -210,6 +213,19 @@ def get_secure_sum_wait_status(presence: PresenceTracker) -> SecureSumWaitStatus
         follows_sum=has_sum,
         is_cut_off=not any(map(board.is_online, board.members.cards.keys() - {board.site})),
     )
+
+
+def list_declined_members(presence: PresenceTracker) -> list[str]:
+    """Return the sites that have declined, but are needed for the open first sum of a fixed run."""
+    releases = _list_releases(presence)
+    has_total = any(release.sums or release.awaits_scores for release in releases.values())
+    if has_total or presence.outline.rounds_per_cycle:
+        return []
+    payers = presence.find_awaited_twins() & releases.keys()
+    roster = {name for twin in payers for name in releases[twin].open_sum}
+    board = presence.board
+    members = {card.site for card in board.members.listed.cards if roster & card.seats.keys()}
+    return sorted(members.intersection(board.declines))
 
 
 def _was_ready(releases: Mapping[str, StatisticsSharingStatus], card: SiteCard) -> bool:
@@ -319,7 +335,7 @@ class SecureSumScheduler:
         self._pause = 0.0
         self._retry_at = 0.0
         self._has_asked_finished_twins = False
-        self._scores_end_at = math.inf
+        self._give_up_at = math.inf
 
     def may_start_round(
         self, now: float, completed: int, progress: StatisticsSharingProgress
@@ -339,6 +355,7 @@ class SecureSumScheduler:
         if progress.is_called:
             return True
         is_over = bool(presence.find_finished_twins() & presence.find_awaited_twins())
+        is_over &= not list_declined_members(presence)
         is_due = self._is_retry_due(
             now, is_over or not get_secure_sum_wait_status(presence).is_blocked
         )
@@ -348,13 +365,19 @@ class SecureSumScheduler:
     def should_give_up(self, now: float, progress: StatisticsSharingProgress) -> bool:
         """Return whether a twin should stop waiting for secure aggregation.
 
-        That is so if others have finished, and the twin can no longer obtain a secure sum. The sum
-        of the test scores is also given up if it needs a site that has left and stays offline.
+        That is so if others have finished, and the twin can no longer obtain a secure sum. A sum
+        is also given up if it needs a site that has left and stays offline. The masked values then
+        stay in the ledgers, so that the first sum can complete after a later start.
         """
         presence = self._presence
-        if progress.status.awaits_scores and self._has_lost_scores(now):
+        declined = list_declined_members(presence)
+        if progress.status.awaits_scores:
+            is_stuck = get_secure_sum_wait_status(presence).loses_scores
+        else:
+            is_stuck = bool(declined) and self._is_first_sum_stuck(declined)
+        if self._has_waited_enough(now, is_stuck):
             return True
-        if progress.status.sums or not self._has_asked_finished_twins:
+        if declined or progress.status.sums or not self._has_asked_finished_twins:
             return False
         awaited = presence.find_awaited_twins()
         are_all_done = awaited - {self._name} <= presence.find_finished_twins()
@@ -378,19 +401,33 @@ class SecureSumScheduler:
         can_sum = has_value and not get_secure_sum_wait_status(presence).is_blocked
         return self._is_retry_due(now, is_behind or can_sum)
 
-    def _has_lost_scores(self, now: float) -> bool:
+    def _is_first_sum_stuck(self, declined: list[str]) -> bool:
+        presence = self._presence
+        board = presence.board
+        if presence.find_finished_online_twins() & presence.find_awaited_twins():
+            return True  # that twin has given up already
+        # A site that hears nobody cannot tell whether the sum goes on elsewhere.
+        unfinished = set(presence.list_unfinished_twins())
+        others = {
+            card.site for card in presence.list_awaited_cards() if unfinished & card.seats.keys()
+        }
+        others.discard(board.site)
+        is_cut_off = bool(others) and not any(map(board.is_online, others))
+        return not is_cut_off and not all(map(board.is_online, declined))
+
+    def _has_waited_enough(self, now: float, is_stuck: bool) -> bool:
         presence = self._presence
         board = presence.board
         is_restarting = any(
             board.is_online(card.site) and _explain_site(presence, card) == "busy"
             for card in board.members.listed.cards
         )
-        if is_restarting or not get_secure_sum_wait_status(presence).loses_scores:
-            self._scores_end_at = math.inf
+        if is_restarting or not is_stuck:
+            self._give_up_at = math.inf
             return False
         patience = max(MIN_RESTART_SECONDS, 2 * presence.outline.deadline)
-        self._scores_end_at = min(self._scores_end_at, now + patience)
-        return now >= self._scores_end_at
+        self._give_up_at = min(self._give_up_at, now + patience)
+        return now >= self._give_up_at
 
     def _is_retry_due(self, now: float, is_promising: bool) -> bool:
         if not is_promising:

@@ -14,7 +14,11 @@ from p2pftl.hospital.network.status import (
     TwinStatus,
 )
 from p2pftl.hospital.node.presence import PresenceTracker
-from p2pftl.hospital.node.sum_waiting import get_secure_sum_wait_status
+from p2pftl.hospital.node.sum_waiting import (
+    SecureSumScheduler,
+    StatisticsSharingProgress,
+    get_secure_sum_wait_status,
+)
 from tests.support.hospital.nodes import Sites
 
 NAMES = "north", "south", "east", "west"
@@ -33,13 +37,13 @@ OUTLINE = ScenarioSummary(
 )
 
 
-def read_advice(
+def hear_statuses(
     folder: Path,
     twins: list[TwinStatus],
     absent: tuple[str, ...] = (),
     declined: tuple[str, ...] = (),
-) -> str:
-    """Return the advice at north, once it has heard one status of each site in `NAMES`."""
+) -> StatusBoard:
+    """Return the board of north, once it has heard one status of each site in `NAMES`."""
     sites = Sites.create(folder, NAMES)
     north, *others = (
         StatusBoard(
@@ -54,6 +58,11 @@ def read_advice(
         if board.site in absent:
             swap.statuses[board.site] = swap.statuses[board.site].model_copy(update={"age": 99.0})
         north.merge_status_exchange(swap)
+    return north
+
+
+def read_advice(folder: Path, twins: list[TwinStatus], **sites: tuple[str, ...]) -> str:
+    north = hear_statuses(folder, twins, **sites)
     return " ".join(
         get_secure_sum_wait_status(PresenceTracker(north, OUTLINE)).format_lines("north")
     )
@@ -118,3 +127,27 @@ def test_sum_that_needs_site_with_lost_release_names_it_and_the_way_out(
     advice = read_advice(tmp_path, twins, declined=declined)
     assert "west (has lost" in advice
     assert way_out in advice
+
+
+@pytest.mark.parametrize(
+    ("absent", "declined", "ends"),
+    [
+        (("west",), ("west",), True),
+        (("west",), (), False),
+        (("east",), ("west",), False),
+        (NAMES[1:], ("west",), False),
+    ],
+    ids=["declined and off", "only off", "another is off", "cut off"],
+)
+def test_first_sum_is_given_up_only_for_declined_member_that_stays_off(
+    tmp_path: Path, absent: tuple[str, ...], declined: tuple[str, ...], ends: bool
+) -> None:
+    release = StatisticsSharingStatus(cohort="empty", open_sum=NAMES)
+    board = hear_statuses(
+        tmp_path, [TwinStatus(state="idle", release=release)] * 4, absent, declined
+    )
+    outline = OUTLINE.model_copy(update={"new_studies": None})
+    scheduler = SecureSumScheduler("north", PresenceTracker(board, outline))
+    progress = StatisticsSharingProgress(release, needs_round=True)
+    verdicts = [scheduler.should_give_up(now, progress) for now in (0, 119, 121)]
+    assert verdicts == [False, False, ends]

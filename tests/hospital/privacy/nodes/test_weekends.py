@@ -170,6 +170,24 @@ def test_site_opting_out_during_secure_aggregation_wastes_no_privacy_budget(
     others[0].wait_for_status("complete, with north, south, east")
 
 
+def test_runs_end_without_declined_member_and_complete_the_sum_after_its_return(
+    four_sites: list[PrivateSite], tmp_path: Path
+) -> None:
+    federation = create_federation(tmp_path, sites=NAMES[:3])
+    *others, east = sites = four_sites[:3]
+    join_and_seal(east.home, federation.file, federation.fingerprint)
+    seal_and_start(others, federation)
+    cut_power(east, federation, "masked")
+    east.run("site", "decline", "--yes")
+    assert [site.wait_for_exit() for site in others] == [3, 3]
+    assert not any(site.list_events(events.SecureSumCompleted) for site in sites)
+    assert not list(tmp_path.glob("*/site/lung-*/models/public/*"))
+    for site in sites:
+        site.start(federation)
+    check_one_sum(sites, payers=others)
+    assert [*read_public_card(others[0])["privacy"]["members"].values()] == [*NAMES[:2]]
+
+
 @pytest.mark.parametrize("returns", [True, False], ids=["node returns", "node stays off"])
 def test_decline_between_the_sums_of_three_sites_does_not_block_the_end(
     returns: bool, four_sites: list[PrivateSite], tmp_path: Path
