@@ -46,7 +46,7 @@ def seal(
     if confirms_copy := is_unused_copy(target.site):
         print_text(
             "warning this site folder is a copy. By sealing you confirm that its original has"
-            " released, withdrawn and declined nothing; otherwise run p2pftl site confirm-restore"
+            " released nothing; otherwise run p2pftl site confirm-restore"
         )
     if not yes:
         action = f"release these patients for {target.terms.name}"

@@ -13,9 +13,11 @@ import pytest
 from p2pftl.core import codes, events
 from p2pftl.hospital.backup import write_backup
 from p2pftl.hospital.consortium.experiments import find_experiment
+from p2pftl.hospital.ledger import restore_hold
 from p2pftl.hospital.ledger.ledger_file import (
     detect_restore,
     get_xdg_state_home,
+    is_unused_copy,
     make_ledger_backup_folder,
 )
 from p2pftl.hospital.membership.consent import list_consents
@@ -276,3 +278,30 @@ def test_backup_guide_enters_withdrawal_decline_and_release(
     experiment = find_experiment(open_site(north / "site"), None)
     assert experiment.is_declined
     assert "23 patients spent up to 3" in describe_budget(experiment.site)
+
+
+@pytest.mark.parametrize(
+    "event", ["nothing", "withdrawal", "decline", "other machine", "restored home", "an hour"]
+)
+def test_seal_cannot_confirm_copy_that_may_lack_a_decision(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    cache = tmp_path / "own cache"
+    monkeypatch.setenv("P2PFTL_CACHE", str(cache))
+    site = make_site(tmp_path / "site")
+    back_up(tmp_path, "copy")
+    shutil.copytree(cache, tmp_path / "saved cache")
+    if event in ("withdrawal", "restored home"):
+        command(tmp_path, "site", "withdraw", "patient 1", "--in-advance")
+    if event == "restored home":
+        shutil.copytree(tmp_path / "saved cache", cache, dirs_exist_ok=True)
+    elif event == "decline":
+        declined = DeclinedExperiment(fingerprint=bytes(32), cards=())
+        DecisionStore(site.folder, "one").record_decline(declined)
+    elif event == "other machine":
+        shutil.rmtree(cache)
+    elif event == "an hour":
+        monkeypatch.setattr(restore_hold, "WITNESS_SECONDS", 0)
+    restore(tmp_path, is_new_machine=True)
+    assert detect_restore(site)
+    assert is_unused_copy(site) == (event == "nothing")
