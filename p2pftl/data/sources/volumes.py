@@ -93,6 +93,8 @@ class Volumes(VolumeSource):
             number. Structures may overlap. By default, the nnU-Net labels are used.
         complete: structures that were checked in every patient, so that a missing mask means that
             the structure is absent. nnU-Net labels are always complete.
+        nested: maps a structure to all structures inside it, whose predictions also count for it.
+            null finds them in the masks, or assumes none with `privacy`.
         automatic_masks: whether to also train on regions that an RTSTRUCT or SEG marks as
             AUTOMATIC. They are used only for structures that no person has drawn in that volume.
         spacing: voxel spacing in mm after resampling, as (slices, rows, columns)
@@ -112,6 +114,7 @@ class Volumes(VolumeSource):
     site_by: SiteKind = "institute"
     sites: tuple[str, ...] = ()
     automatic_masks: bool = False
+    nested: dict[str, tuple[str, ...]] | None = None
     has_masks: ClassVar[bool] = True
     classes_key: ClassVar[str] = "structures"
 
@@ -184,8 +187,7 @@ class Volumes(VolumeSource):
         finder.notes.findings += _explain_missing_structures(cases, tuple(patterns))
         are_named = listing.names_patients
         volumes = [own.files for own in cases]
-        # Find the structures that lie inside other structures, so that predictions can do the same.
-        nested = _find_nesting(cases, tuple(patterns))
+        nested = self._choose_nesting(cases, tuple(patterns), finder.notes)
         finder.notes.findings += (
             DataWarning(codes.MASK_CHANGED, f"predictions for {outer} include {', '.join(inner)}")
             for outer, inner in nested.items()
@@ -201,6 +203,23 @@ class Volumes(VolumeSource):
             sites=[own.case.site for own in cases],
             input_facts={**found.input_facts, **known},
         )
+
+    def _choose_nesting(
+        self, cases: Sequence[_ListedCase], names: Sequence[str], notes: WarningCollector
+    ) -> dict[str, list[str]]:
+        """Return the nesting for the model card, which under privacy must not depend on masks."""
+        if self.nested is not None:
+            return {outer: [*inner] for outer, inner in self.nested.items() if inner}
+        found = _find_nesting(cases, names)
+        if not self.independent_patients:
+            return found
+        for outer, inner in found.items():
+            problem = (
+                f"with privacy, predictions for {outer} leave out the structures inside it;"
+                f" if anatomy says so, set data.nested: {{{outer}: [{', '.join(inner)}]}}"
+            )
+            notes.findings.append(DataWarning(codes.MASK_CHANGED, problem))
+        return {}
 
     def read(  # type: ignore[override]
         self, samples: Sequence[Sample]
@@ -332,6 +351,8 @@ class Volumes(VolumeSource):
                 problem = f"the pattern of structure {name} is not a regular expression"
                 fix = "escape brackets and other special characters with \\"
         unknown = sorted(set(self.complete) - set(texts))
+        nested = self.nested or {}
+        strangers = sorted(set(nested).union(*nested.values()) - set(texts))
         if not texts:
             problem = "no structures are named, so there is nothing to segment"
             fix = "for example structures: {liver: (?i)liver}"
@@ -341,6 +362,12 @@ class Volumes(VolumeSource):
         elif unknown:
             problem = f"complete: {unknown[0]} is not one of the structures"
             fix = suggest_name(unknown[0], texts)
+        elif strangers:
+            problem = f"nested: {strangers[0]} is not one of the structures"
+            fix = suggest_name(strangers[0], texts)
+        elif self.independent_patients and not (self.structures or listing.labels):
+            problem = "with privacy, the structures must not be taken from the patients' files"
+            fix = "for example structures: {liver: liver}"
         if problem:
             raise DataError(codes.INVALID_LABEL, problem, where="data.structures", fix=fix)
         if self.at_site:

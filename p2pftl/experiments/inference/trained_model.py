@@ -141,7 +141,7 @@ class TrainedModel:
 
     @property
     def is_label_unit_known(self) -> bool:
-        """Whether `label_unit` is the one used in training. A public model does not store it."""
+        """Whether `label_unit` is the one used in training. A private model does not store it."""
         pooling = self.card.get("pooling")
         return not pooling or pooling["unit"] is not None
 

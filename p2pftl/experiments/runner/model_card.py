@@ -48,13 +48,15 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
     scenario = plan.scenario
     shared = {**_describe_scenario(plan), "caveats": _list_caveats(plan)}
     inputs = _describe_inputs(plan, plan.catalogue.input_facts)
+    # One patient with a labelled study would change the unit, so a private model states none.
+    unit = None if scenario.uses_dp_sgd else plan.label_unit
     cards = {}
     for twin in plan.shards:
         classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
         classes = classes[:: -1 if twin in scenario.data.permuted_labels else 1]
         cards[twin] = {**shared, "input": inputs[twin], "twin": twin, "classes": classes}
-        if pooling := scenario.choose_pooling(classes, has_bags=plan.label_unit != "image"):
-            cards[twin]["pooling"] = {"unit": plan.label_unit, **asdict(pooling)}
+        if pooling := scenario.choose_pooling(classes, has_bags=unit != "image"):
+            cards[twin]["pooling"] = {"unit": unit, **asdict(pooling)}
     return cards
 
 

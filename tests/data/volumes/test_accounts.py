@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -191,6 +192,20 @@ def test_structure_nesting_is_inferred_per_dataset_not_per_patient(tmp_path: Pat
     read = Read(tmp_path, NAMES)
     assert read.catalogue.input_facts["nested"] == {"organ": ["lesion"]}
     assert read.score(LABELS, LABELS)["dice_by_patient"]["organ"] == [1, 1]
+
+
+def test_private_nesting_follows_only_the_settings(tmp_path: Path) -> None:
+    write_case(tmp_path, 0, organ=ORGAN)
+    source = Volumes(str(tmp_path), structures=NAMES, independent_patients=True)
+    without = source.list_samples({}, 0).input_facts
+    write_case(tmp_path, 1, organ=ORGAN, lesion=LESION)
+    catalogue = source.list_samples({}, 0)
+    assert catalogue.input_facts == without
+    assert any("data.nested" in note for note in catalogue.notes)
+    declared = replace(source, nested={"organ": ("lesion",)})
+    assert declared.read(declared.list_samples({}, 0).samples).nested == {"organ": ["lesion"]}
+    with pytest.raises(DataError, match="E333"):
+        replace(source, nested={"organ": ("lesoin",)}).list_samples({}, 0)
 
 
 def test_nnunet_reader_accepts_numbered_case_names_and_reports_orphan_labels(

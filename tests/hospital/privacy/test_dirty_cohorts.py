@@ -25,6 +25,7 @@ from p2pftl.data.bags import Pooling
 from p2pftl.data.cohort import Sample, SiteSource, list_bags, number_patients
 from p2pftl.data.sources import by_patient, dicom_patients
 from p2pftl.data.sources.listing import ListedItem
+from p2pftl.experiments.runner.model_card import describe_models
 from p2pftl.gossip_lda.private.contributions import sum_patient_histograms, sum_patient_statistics
 from p2pftl.hospital import site_plan
 from p2pftl.hospital.ledger.exclusions import record_withdrawn_samples
@@ -34,6 +35,7 @@ from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.lda.site_rows import SiteRows
 from p2pftl.learning.privacy.settings import group_privacy_units
 from p2pftl.scenario.federation import Federation, build_federation
+from p2pftl.scenario.plan import build_plan_from_federation
 from p2pftl.scenario.schema import Scenario
 from tests.support.dirty_cohorts import (
     FAULTS,
@@ -307,3 +309,13 @@ def test_withdrawal_by_id_alone_equals_removing_the_person_in_every_layout(
     assert kept == {1, 2, 3, 4, 6, 7}
     cached = b"".join(map(Path.read_bytes, list_files(bench.site.folder / "cache")))
     assert {person for person in range(1, 8) if b"/%d-a" % person in cached} == kept
+
+
+@pytest.mark.slow
+def test_dp_sgd_card_does_not_reveal_the_only_patient_with_a_study(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, "picture table")
+    others = [replace(make_scans(person)[0], study="") for person in range(1, 30)]
+    runs = [bench.load(scans, "simulated") for scans in (others, others + make_scans(30))]
+    assert runs[0].catalogue.label_unit != runs[1].catalogue.label_unit
+    first, second = (describe_models(build_plan_from_federation(run)) for run in runs)
+    assert first == second
