@@ -181,15 +181,7 @@ class Pathological(PatientSplit):
             DataError: E304 if there are too few classes, twins or patients
         """
         by_class = _group_by_class(patients)
-        self._check_class_count(len(by_class), len(twins))
-        twins_by_class: dict[int, list[str]] = {label: [] for label in by_class}
-        for name in sorted(twins):
-            labels = list(by_class)
-            if self.classes > 1:  # otherwise there are no combinations to vary
-                make_generator(seed, "split", "pathological", name).shuffle(labels)
-            labels.sort(key=lambda label: len(twins_by_class[label]))
-            for label in labels[: self.classes]:
-                twins_by_class[label].append(name)
+        twins_by_class = self.assign_classes(list(by_class), twins, seed)
         assigned: dict[str, list[str]] = defaultdict(list)
         for label, keys in by_class.items():
             _check_patient_count(keys, twins_by_class[label], 1, " of one class")
@@ -197,6 +189,21 @@ class Pathological(PatientSplit):
             for name, chunk in _cut_evenly(order, twins_by_class[label]).items():
                 assigned[name] += chunk
         return dict(assigned)
+
+    def assign_classes(
+        self, present: Sequence[int], twins: Sequence[str], seed: int
+    ) -> dict[int, list[str]]:
+        """Return the twins of each class, or raise E304 if there are too few of either."""
+        self._check_class_count(len(present), len(twins))
+        twins_by_class: dict[int, list[str]] = {label: [] for label in present}
+        for name in sorted(twins):
+            labels = list(present)
+            if self.classes > 1:  # otherwise there are no combinations to vary
+                make_generator(seed, "split", "pathological", name).shuffle(labels)
+            labels.sort(key=lambda label: len(twins_by_class[label]))
+            for label in labels[: self.classes]:
+                twins_by_class[label].append(name)
+        return twins_by_class
 
     def _check_class_count(self, classes: int, twins: int) -> None:
         if self.classes > classes:

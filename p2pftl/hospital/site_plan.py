@@ -66,7 +66,15 @@ from p2pftl.topology.simulated_network import SimulatedNetwork
 
 DATA_KEYS = ("path", "manifest", "boxes", "annotations")
 """Keys of `data` that say where the files are, which each site sets for itself."""
-SIMULATED_DATA_KEYS = ("split", "left_out_sites", "permuted_labels", "folds", "fold", "seed")
+SIMULATED_DATA_KEYS = (
+    "split",
+    "left_out_sites",
+    "permuted_labels",
+    "folds",
+    "fold",
+    "seed",
+    "per_patient",
+)
 TERMS_FOLDER = "terms"
 FEW_TEST_PATIENTS = 10
 LOW_TRAINING_SHARE = 0.8  # warn if the training set is below this fraction of its expected size

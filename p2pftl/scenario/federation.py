@@ -525,14 +525,13 @@ def build_federation(scenario: Scenario) -> Federation:
         TopologyError: the topology cannot be built
         DataError: the data cannot be used
     """
-    privacy = scenario.privacy  # a baseline drops it, but needs the same patients
     scenario = drop_unused_settings(pin_pretrained_model(scenario))
     data = scenario.data
     cloud = scenario.cloud
     topology = scenario.topology.build(scenario.seed)
     scanners = {name: scenario.build_scanner(name) for name in topology.names}
     # List the data, and run the checks that depend on it.
-    catalogue = list_scenario_samples(scenario, scanners, privacy)
+    catalogue = list_scenario_samples(scenario, scanners)
     scenario = _adopt_detected_colour(scenario, catalogue)
     scenario.task.check_data(catalogue)
     check_backdoor_target(scenario, catalogue.classes)
@@ -540,7 +539,7 @@ def build_federation(scenario: Scenario) -> Federation:
     check_devices(scenario, scripted, catalogue, scanners)
     incidents = tuple(one for _, one in locate_incidents(scripted, cloud=cloud is not None))
     incidents = draw_absences(incidents, topology.names, scenario.seed)
-    shards = divide_among_twins(scenario, catalogue, scanners, privacy)
+    shards = divide_among_twins(scenario, catalogue, scanners)
     # In cross-validation by site, the tested site does not take part in training.
     tested_site = data.test_fold.find_held_out_site(topology.names) if data.test_fold else ""
     if tested_site:
@@ -669,7 +668,7 @@ def drop_unused_settings(scenario: Scenario) -> Scenario:
     if (
         scenario.releases_private_statistics and not scenario.exchanges_models
     ):  # nothing is released
-        scenario = replace(scenario, privacy=None)
+        scenario = replace(scenario.with_private_split(), privacy=None)
     if scenario.exchanges_models or not has_extra_parameters(scenario.knowledge):
         return scenario
     return replace(scenario, knowledge=scenario.knowledge.without_exchange())

@@ -384,6 +384,15 @@ class Scenario:
         return self.task.choose_pooling(find_negative_class(classes, positive, guess=has_bags))
 
     @property
+    def treats_patients_alone(self) -> bool:
+        """Whether no patient may affect how another is read or assigned to a twin and part."""
+        return self.privacy is not None or self.data.per_patient
+
+    def with_private_split(self) -> Scenario:
+        """Return a copy that has the patients and the split of a private run."""
+        return replace(self, data=replace(self.data, per_patient=True))
+
+    @property
     def uses_dp_sgd(self) -> bool:
         """Whether the twins train with DP-SGD."""
         return self.privacy is not None and not self.sends_statistics_once

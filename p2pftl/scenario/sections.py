@@ -49,6 +49,8 @@ class DataSection:
             validation and test images. With two classes, this swaps the labels
         seed: random seed of the partition, the held-out patients and synthetic images. null uses
             the run's `seed`. Set it to keep the data while weights and batches vary
+        per_patient: whether each patient is read and assigned alone, as `privacy` always does.
+            Set it to give a run without privacy the patients and the split of a private run
     """
 
     source: DataSource
@@ -62,6 +64,7 @@ class DataSection:
     folds: Annotated[int, Interval(ge=0, le=1000)] | Literal["sites"] = 0
     fold: Annotated[int, Ge(1)] = 1
     seed: Seed | None = None
+    per_patient: bool = False
 
     @property
     def test_fold(self) -> Fold | None:

@@ -36,6 +36,8 @@ FOLDS = 5
 DEALINGS = {"nodules": 3, "slices": 1}
 BASELINE = "gossip"
 WITH_DIAMETER = "with-diameter"
+PRIVATE = "private"
+WITHOUT_PRIVACY = ("privacy=null", "secure_aggregation=null", "data.per_patient=true")
 CLASS_METRICS = ("accuracy", "precision", "recall", "f1")
 CONVERGED_WITHIN = 0.01  # of the final AUROC
 FIRST_SPLITS = (2, 6, 20, 60, 200)  # rounds before clustered FL may split; 200 means never
@@ -153,7 +155,12 @@ def _compare_methods(file: Path, out: Path, folds: int, dealings: int) -> Varian
             _predict_by_diameter(like, methods[WITH_DIAMETER].list_runs(seed))
             for seed, like in enumerate(predictions[WITH_DIAMETER], 1)
         ]
-    compared = compare_predictions(predictions)
+    # A private run has folds of its own, so its difference is to the baseline on these folds.
+    paired = {
+        BASELINE: replace(methods[PRIVATE], settings=WITHOUT_PRIVACY).run(dealings),
+        PRIVATE: predictions.pop(PRIVATE),
+    }
+    compared = compare_predictions(paired) | compare_predictions(predictions)
     return {name: details.get(name, {}) | own for name, own in compared.items()}
 
 

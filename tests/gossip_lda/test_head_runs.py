@@ -15,6 +15,7 @@ import yaml
 import p2pftl
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.events import PeersWeighted
+from p2pftl.data.holdout.partition_table import format_partition
 from p2pftl.experiments.runner.model_card import (
     BEST_STAYS_AT_SITE,
     add_privacy_and_caveats_to_cards,
@@ -23,6 +24,8 @@ from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.results.event_log import read_events
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.run_state import RunState
+from p2pftl.scenario.federation import build_federation
+from p2pftl.scenario.load import load_scenario
 from tests.support.hospital.nodes import p2pftl as run_command
 from tests.support.policies.striped_sites import describe_scenario, run_sites, write_sites
 
@@ -42,7 +45,14 @@ MODES = {
 def test_site_with_flipped_labels_ignores_its_peers_and_saves_its_own_head(
     tmp_path: Path, mode: str
 ) -> None:
-    summary = run_sites(write_sites(tmp_path, flipped="west"), **MODES[mode])
+    table = write_sites(tmp_path, flipped="west")
+    # All modes get the stratified split. A private one could leave west a single ill test patient.
+    (tmp_path / "plain.yaml").write_text(yaml.safe_dump(describe_scenario(table)))
+    plain = build_federation(load_scenario(tmp_path / "plain.yaml"))
+    partition = tmp_path / "partition.csv"
+    partition.write_text(format_partition(plain.catalogue, plain.shards))
+    data = describe_scenario(table)["data"] | {"split": {"use": "table", "path": str(partition)}}
+    summary = run_sites(table, data=data, **MODES[mode])
     benefit = summary["evaluation"]["benefit"]
     assert set(summary["peer_weights"]["west"]["weights"].values()) == {0}
     west = benefit["sites"]["west"]

@@ -8,6 +8,7 @@ from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.holdout.stratify import draw_fold
 from p2pftl.data.split import Patients, find_majority_site_or_scanner, shuffle_within_sites
@@ -30,6 +31,13 @@ class Fold:
     def find_held_out_site(self, twins: Sequence[str]) -> str:
         """Return the twin whose site this fold holds out, or "" if folds divide patients."""
         return sorted(twins)[self.number - 1] if self.count == "sites" else ""
+
+    def has_patient(self, key: str, seed: int) -> bool:
+        """Return whether a draw for one patient alone gives this fold; never for a fold by site."""
+        if self.count == "sites":
+            return False
+        generator = make_generator(seed if self.is_shuffled else 0, "folds", "alone", key)
+        return int(generator.integers(self.count)) + 1 == self.number
 
     def select_patients(
         self, patients: Patients, sites: Mapping[str, Sequence[str]], seed: int

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
 from typing import Annotated, Any
@@ -29,11 +29,15 @@ from p2pftl.data.cohort import (
     ProgressCallback,
     Sample,
     Shard,
+    SiteSource,
 )
 from p2pftl.data.colour import compute_luma, get_pixel_shape, map_channels, repeat_as_rgb
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.holdout.folds import Fold
+from p2pftl.data.holdout.private_shards import list_split_keys
 from p2pftl.data.holdout.shards import split_into_shards
+from p2pftl.data.patients import make_sample_identity
+from p2pftl.data.sources.medmnist import MedMnist
 from p2pftl.data.split import Iid
 
 Bound = Annotated[float, Interval(ge=0, le=1)]
@@ -83,6 +87,7 @@ class Domains(DataSource):
         size: side length in pixels to which the images are resampled
         colour: true gives the network RGB images, and false grey images. null chooses RGB if any
             domain is in colour.
+        independent_patients: see `SiteSource`
     """
 
     domains: dict[
@@ -92,6 +97,7 @@ class Domains(DataSource):
     left_out: str | None = None
     size: Annotated[int, Interval(ge=16, le=512), MultipleOf(8)] = 64
     colour: bool | None = None
+    independent_patients: bool = field(default=False, repr=False, metadata={"key": False})
 
     def __post_init__(self) -> None:
         """Validate the names and patient ranges of the domains.
@@ -169,6 +175,8 @@ class Domains(DataSource):
                     listed.append((source, full))
             if self.colour is None and full.is_colour:
                 return replace(self, colour=True).list_samples(scanners, seed)
+            if self.independent_patients:
+                _check_private_domain(name, domain, full)
             catalogues[twin] = _select_domain_samples(name, domain, full, domain_seed)
         _check_domains_disjoint(catalogues)
         # Merge the catalogues. Label sets differ, so the common class names are placeholders.
@@ -192,6 +200,12 @@ class Domains(DataSource):
             ),
             classes_by_twin={twin: catalogue.classes for twin, catalogue in catalogues.items()},
             checksum="".join(catalogue.checksum for catalogue in catalogues.values()),
+            identities=tuple(
+                make_sample_identity([key], ())
+                for catalogue in catalogues.values()
+                if self.independent_patients
+                for key in list_split_keys(catalogue)
+            ),
             copy_groups=tuple(
                 f"{domain_names[twin]}{_DOMAIN_SEPARATOR}{key}"
                 for twin, catalogue in catalogues.items()
@@ -207,6 +221,7 @@ class Domains(DataSource):
         validation: float,
         seed: int,
         fold: Fold | None = None,
+        divide: Callable[..., dict[str, Shard]] = split_into_shards,
     ) -> dict[str, Shard]:
         """Return a shard per twin, with training, validation and test samples of its own domain.
 
@@ -217,7 +232,7 @@ class Domains(DataSource):
         for twin, name in self.assign_domains(twins).items():
             own = catalogue.select_samples([domain_of(one) == name for one in catalogue.samples])
             domain = replace(own, classes=catalogue.classes_by_twin[twin])
-            shards |= split_into_shards(
+            shards |= divide(
                 domain, (twin,), Iid(), test, validation, _derive_domain_seed(seed, name), fold=fold
             )
         return shards
@@ -249,6 +264,8 @@ class Domains(DataSource):
     def _get_source(self, name: str) -> DataSource:
         """Return a domain's data source, which inherits `colour` unless it sets the key itself."""
         source = self.domains[name].source
+        if self.independent_patients:
+            source = read_patients_alone(source)
         if source.colour is None:
             return replace(source, colour=self.colour)  # type: ignore[type-var]
         return source
@@ -288,6 +305,23 @@ class Domains(DataSource):
             yield Conflict(path, problem, "use data.left_out")
 
 
+def read_patients_alone(source: DataSource) -> DataSource:
+    """Return a copy of a source of files that reads each patient alone, or any other source."""
+    if isinstance(source, SiteSource | MedMnist | Domains):
+        return replace(source, independent_patients=True)
+    return source
+
+
+def _check_private_domain(name: str, domain: Domain, catalogue: Catalogue) -> None:
+    """Raise a domain's objection, or E165 if it chooses real patients by their rank."""
+    if catalogue.objection:
+        raise catalogue.objection
+    if not catalogue.synthetic and (domain.share != (0.0, 1.0) or domain.max_patients):
+        problem = "with share or max_patients, one patient would displace others from a private run"
+        fix = "give the domain a table of its patients instead"
+        raise DataError(codes.PRIVACY_LEAK, problem, where=f"data.domains.{name}", fix=fix)
+
+
 def convert_to_8_bit(
     cohort: Cohort, size: int, *, is_colour: bool = False
 ) -> npt.NDArray[np.uint8]:
@@ -317,21 +351,20 @@ def make_twin_shards(
     seed: int,
     left_out_sites: Sequence[str] = (),
     fold: Fold | None = None,
+    divide: Callable[..., dict[str, Shard]] = split_into_shards,
 ) -> dict[str, Shard]:
     """Build each twin's shard, from the twin's domain or by splitting a common source.
 
-    See `split_into_shards` for the arguments. The source `domains` ignores `split` and
-    `left_out_sites`.
+    See `split_into_shards`, which `divide` replaces, for the arguments. The source `domains`
+    ignores `split` and `left_out_sites`.
 
     Raises:
         DataError: E304, E306
     """
     try:
         if isinstance(source, Domains):
-            return source.make_shards(catalogue, twins, test, validation, seed, fold)
-        return split_into_shards(
-            catalogue, twins, split, test, validation, seed, left_out_sites, fold
-        )
+            return source.make_shards(catalogue, twins, test, validation, seed, fold, divide)
+        return divide(catalogue, twins, split, test, validation, seed, left_out_sites, fold)
     except DataError as error:
         if error.code == codes.TOO_FEW_PATIENTS:
             error.problem = replace_patient_noun(error.problem, catalogue.group)

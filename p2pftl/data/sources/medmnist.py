@@ -47,6 +47,7 @@ class MedMnist(DataSource):
         colour: true reads the images as RGB, and false as grey. null reads them as published.
         targets: set automatically for multi-label data sets. This is not a key of the scenario
             file.
+        independent_patients: see `SiteSource`
     """
 
     name: str
@@ -55,6 +56,7 @@ class MedMnist(DataSource):
     folder: str | None = None
     targets: tuple[str, ...] = field(default=(), metadata={"key": False})
     colour: bool | None = None
+    independent_patients: bool = field(default=False, repr=False, metadata={"key": False})
     is_grey: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
@@ -160,6 +162,7 @@ class MedMnist(DataSource):
             self.targets,
             self.volume_slices or None,
             self.reads_colour,
+            independent_patients=self.independent_patients,
         )
 
 

@@ -257,6 +257,8 @@ def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list
                 _require_known_name(name, "tune.variants", names)
         if options.variants is not None:
             rows = select_variants(rows, options.variants)
+    if any(row.scenario.privacy for row in rows):  # all variants must test the same patients
+        rows = [replace(row, scenario=row.scenario.with_private_split()) for row in rows]
     return add_reference_variants(rows, options.file) if options.bounds else rows
 
 

@@ -69,7 +69,7 @@ def describe_data(federation: Federation) -> tuple[str, ...]:
     if ordering := _ORDERING_DATA.get(type(source)):
         lines.append(f"to choose, group and split the images: {ordering}")
     keys = dump_sections(federation.scenario, ["data"])["data"]
-    settings = _list_settings(keys, ("split", "folds", "fold", "classes", "targets"))
+    settings = _list_settings(keys, ("split", "folds", "fold", "per_patient", "classes", "targets"))
     return (*lines, f"data {quote_text(get_policy_name(source))}: {settings}")
 
 

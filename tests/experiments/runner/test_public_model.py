@@ -13,6 +13,7 @@ import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.experiments.runner.model_card import SEEDED_NOISE, STAYS_AT_SITE
+from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.gossip_lda.private.estimator import PrivateEstimator
 from p2pftl.learning.networks.model_file import read_model_file
 from tests.support.hospital import nodes
@@ -131,7 +132,8 @@ def test_dp_auroc_is_in_model_card_and_planning_warns_of_small_test_set(
     evaluation = json.loads((run / "summary.json").read_text())["public_model"]
     assert read_model_file(run / PUBLIC_MODEL)[0]["evaluation"] == evaluation
     deviation = 16**0.5 * evaluation["noise"]
-    assert sum(evaluation["noisy_patients"]) == pytest.approx(500 * test_share, abs=4 * deviation)
+    tested = len(restore_plan(run).test_samples)
+    assert sum(evaluation["noisy_patients"]) == pytest.approx(tested, abs=4 * deviation)
     assert evaluation["auroc"][1] > 0.5
 
 

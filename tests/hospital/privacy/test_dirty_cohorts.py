@@ -84,7 +84,7 @@ class Bench:
             "seed": 1,
             "rounds": 2,
             "topology": {"use": "complete", "twins": 2},
-            "privacy": {"epsilon": 3, "randomness": "system"},
+            "privacy": {"epsilon": 3},
             "data": data,
         }
         values |= TASKS.get(data["use"], {}) | changes
@@ -242,16 +242,6 @@ def test_folder_with_accession_number_of_two_patients_is_refused(tmp_path: Path)
     scans = make_scans(1) + make_scans(PERSON, ["foreign study"])
     with pytest.raises(DataError, match="E334"):
         Bench(tmp_path, "dicom accessions").load(scans, "unsealed")
-
-
-def test_simulation_with_seeded_noise_has_the_split_of_the_run_without_privacy(
-    tmp_path: Path,
-) -> None:
-    scans = [one for person in range(1, 20) for one in make_scans(person)]
-    bench = Bench(tmp_path, "picture table")
-    runs = (bench.load(scans, "simulated", privacy=privacy) for privacy in (None, {"epsilon": 3}))
-    plain, private = map(compute_releases, runs)
-    assert np.array_equal(plain.sums, private.sums)
 
 
 def test_property_fails_if_one_study_decides_the_pooling_of_all(
