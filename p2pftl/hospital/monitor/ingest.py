@@ -275,7 +275,12 @@ class DicomIngest:
         image = frames[0]
         t = image.estimate_time(now)
         device = self._find_or_add_device(image.device, image.study, t, twin)
-        if not self.store.mark_key_seen(image.instance):
+        if image.phantom:  # a site may put all its phantom scans into one study
+            is_new = self.store.mark_key_seen(image.instance)
+        else:
+            is_closed = any(map(self.store.is_closed, (image.study, image.series)))
+            is_new = not is_closed and self.store.mark_key_seen(image.instance, image.study)
+        if not is_new:
             return self._count_duplicate(device, previous_outcome)
         self.store.save_study(image.study, device.name)
         self._count_odd_values(name for frame in frames for name in frame.odd_values)
@@ -305,7 +310,7 @@ class DicomIngest:
     ) -> IngestResult:
         t = now if report.t is None else report.t
         device = self._find_or_add_device(report.device, report.study, t, twin)
-        if not self.store.mark_key_seen(report.instance):
+        if self.store.is_closed(report.study) or not self.store.mark_key_seen(report.instance):
             return self._count_duplicate(device, previous_outcome)
         self.store.save_study(report.study, device.name)
         self.store.save_report(device.name, report, now)

@@ -35,7 +35,7 @@ CREATE TABLE meta (name TEXT PRIMARY KEY, value BLOB NOT NULL);
 CREATE TABLE files (id INTEGER PRIMARY KEY, inode TEXT, place TEXT, size INTEGER, mtime INTEGER,
   ctime INTEGER, outcome TEXT);
 CREATE INDEX files_inode ON files (inode);
-CREATE TABLE seen (key TEXT PRIMARY KEY) WITHOUT ROWID;
+CREATE TABLE seen (key TEXT PRIMARY KEY, study TEXT) WITHOUT ROWID;
 CREATE TABLE tally (outcome TEXT PRIMARY KEY, n INTEGER NOT NULL);
 CREATE TABLE devices (name TEXT PRIMARY KEY, body TEXT NOT NULL);
 CREATE TABLE keys (key TEXT PRIMARY KEY, name TEXT NOT NULL) WITHOUT ROWID;
@@ -242,6 +242,8 @@ class IngestStore:
             problem = f"the folder cannot be written ({describe_os_error(failure)})"
             raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=where, fix=move) from None
         if stored_format and bytes(stored_format[0]) == STORE_FORMAT:
+            if len(db.execute("PRAGMA table_info(seen)").fetchall()) == 1:  # as in version 0.4.0
+                db.execute("ALTER TABLE seen ADD COLUMN study TEXT")
             return db
         db.close()
         problem = f"{STORE_FILE} was written by another version of p2pftl"
@@ -249,9 +251,33 @@ class IngestStore:
 
     # ------------------------------------------------------------------ images and files
 
-    def mark_key_seen(self, key: str) -> bool:
-        """Mark a deduplication key as seen, and return whether it is new."""
-        return self._execute("INSERT OR IGNORE INTO seen VALUES (?)", key).rowcount == 1
+    def mark_key_seen(self, key: str, study: str | None = None) -> bool:
+        """Mark a deduplication key as seen until `study` is closed; return whether it is new."""
+        return self._execute("INSERT OR IGNORE INTO seen VALUES (?, ?)", key, study).rowcount == 1
+
+    def is_closed(self, key: str) -> bool:
+        """Return whether `close_studies` has closed the study or series with this key."""
+        return self.was_key_seen(f"closed {key}")
+
+    def close_studies(self, oldest: float) -> None:
+        """Keep only the exams of the studies whose last image came before a POSIX time.
+
+        Their exams can no longer be corrected, so later files must count as duplicates.
+        """
+        query = """SELECT study FROM exams LEFT JOIN strips USING (name, study)
+            WHERE study IN (SELECT study FROM studies) GROUP BY study
+            HAVING max(coalesce(strips.arrived, exams.arrived)) < ? AND NOT max(changed)
+            AND min(coalesce(stage, ?2)) = ?2"""
+        studies = [study for (study,) in self._execute(query, oldest, SERIES_DONE)]
+        if not studies:
+            return
+        listed = json.dumps(studies)
+        chosen = "study IN (SELECT value FROM json_each(?))"
+        series = self._execute(f"SELECT series FROM strips WHERE {chosen}", listed).fetchall()
+        for key in (*studies, *(key for (key,) in series)):
+            self.mark_key_seen(f"closed {key}")
+        for table in ("seen", "strips", "reports", "studies"):
+            self._execute(f"DELETE FROM {table} WHERE {chosen}", listed)
 
     def was_key_seen(self, key: str) -> bool:
         """Return whether `key` was stored with `mark_key_seen`."""
@@ -390,6 +416,8 @@ class IngestStore:
 
     def mark_exam_changed(self, name: str, study: str, now: float) -> None:
         """Flag an exam for reassessment, creating the exam if it is new."""
+        if self.is_closed(study):
+            return
         query = (
             "INSERT INTO exams VALUES (?, ?, ?, 1, NULL, '{}') ON CONFLICT (name, study) DO UPDATE"
             " SET changed = 1"

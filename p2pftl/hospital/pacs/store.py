@@ -39,6 +39,8 @@ from p2pftl.twin.quarantine import ScannerStatus
 
 PACS_FOLDER = "pacs"
 LOCK_TIMEOUT_S = 60.0
+MEMORY_S = 90 * 86_400.0
+"""For how long the node keeps what it needs for a study's late labels and late files."""
 
 Blocklist = Literal["withdrawn", "erased", "rejected"]
 """The tables of pseudonyms that are refused for good. They mirror the site's privacy ledger."""
@@ -70,6 +72,7 @@ CREATE TABLE IF NOT EXISTS uses (    -- the stored series that have been in a co
     series TEXT PRIMARY KEY,
     ended REAL                       -- POSIX seconds; NULL while a cohort uses it
 );
+CREATE TABLE IF NOT EXISTS expiries (series TEXT PRIMARY KEY, expired REAL NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS transfers (
     series TEXT PRIMARY KEY,
     association TEXT NOT NULL,       -- random name of the one that brought its last image

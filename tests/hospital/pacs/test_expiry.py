@@ -19,6 +19,7 @@ from p2pftl.hospital.consortium.restore import end_hold
 from p2pftl.hospital.consortium.sealing import list_cohorts
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal
 from p2pftl.hospital.membership.site import Site, open_site
+from p2pftl.hospital.monitor.ingest import DicomIngest
 from p2pftl.hospital.pacs import expiry
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
 from p2pftl.hospital.pacs.study_history import describe_study
@@ -36,6 +37,7 @@ from tests.support.hospital.pacs_studies import (
     SOURCE,
     TWIN,
     Bench,
+    encode,
     list_files,
     make_mask,
     make_rejection_note,
@@ -291,3 +293,47 @@ def test_rejection_note_does_not_reopen_expired_series_of_its_study(hospital: Ho
     hospital.bench.work()
     hospital.bench.receive([make_rejection_note([*images, *make_series()])])
     assert hospital.bench.work() == [("expired", 0)]
+
+
+@pytest.mark.parametrize("is_labelled", [False, True])
+def test_index_forgets_expired_series_after_90_days_unless_labelled(
+    hospital: Hospital, is_labelled: bool
+) -> None:
+    store = hospital.bench.store
+    hospital.receive(0)
+    answer(hospital.bench)
+    store.query("UPDATE answers SET state = 'sent'")
+    (pseudonyms,) = store.query("SELECT key, study, patient FROM series")
+    hospital.count_after(11)
+    hospital.count_after(100)
+    assert store.query("SELECT 1 FROM predictions")
+    if is_labelled:
+        hospital.label(make_series())
+    hospital.count_after(102)
+    assert {one.encode() in store.serialize() for one in pseudonyms} == {is_labelled}
+    assert len(read_labelled_answers(store, TWIN)) == is_labelled
+
+
+def test_closed_study_loses_its_details_and_is_not_counted_twice(tmp_path: Path) -> None:
+    studies: list[str] = []
+
+    def send(images: list[Dataset], now: float) -> set[str]:
+        outcomes = set()
+        for image in images:
+            (tmp_path / "image.dcm").write_bytes(encode(image))
+            outcomes.add(ingest.ingest_file(tmp_path / "image.dcm", "", now, twin=TWIN).outcome)
+        studies.extend(one.series_summary.study for one in store.unfinished_series())
+        ingest.finish_series(now)
+        ingest.commit()
+        return outcomes
+
+    with DicomIngest(tmp_path / "scanners") as ingest:
+        store = ingest.store
+        send(make_series(), 0)
+        send(make_series(study=1)[:3], 2 * DAY)
+        exams = [*store.all_exams(TWIN)]
+        store.close_studies(DAY)
+        assert [len(store.series_of_study(TWIN, study)) for study in studies] == [0, 1]
+        assert send(make_series() + make_series(StudyInstanceUID="1.2.3"), 3 * DAY) == {"again"}
+        assert [*store.all_exams(TWIN)] == exams
+        assert send(make_series(study=1)[3:], 3 * DAY) == {"image"}

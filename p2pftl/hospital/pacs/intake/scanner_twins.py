@@ -15,11 +15,12 @@ from p2pftl.hospital.monitor.ingest import DOSE_REPORT_WAIT_S, DicomIngest
 from p2pftl.hospital.monitor.watch import update_device_logs
 from p2pftl.hospital.pacs.intake.inbox import InboxEntry
 from p2pftl.hospital.pacs.settings import PacsSettings
-from p2pftl.hospital.pacs.store import NoticeCallback, StudyStore, Tone
+from p2pftl.hospital.pacs.store import MEMORY_S, NoticeCallback, StudyStore, Tone
 from p2pftl.hospital.qa.limits_file import load_limits
 from p2pftl.hospital.readers.headers import SitePhantomRule
 from p2pftl.scanner.qa.alarms import Alarm
 from p2pftl.scanner.state.log import DeviceLog
+from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 from p2pftl.twin.quarantine import describe_scanner
 
 _TONES: dict[str, Tone] = {"quarantined": "bad", "failed": "bad", "ok": "good"}
@@ -50,6 +51,7 @@ class ScannerTwins:
         self.phantoms = SitePhantomRule(qa.phantom_patient, qa.phantom_protocol, kernels=kernels)
         self._store = store
         self._say = say
+        self._closed_at = 0.0
         self._quiet = settings.quiet_seconds
         self._policy = load_limits(qa.limits) if qa.limits else None
         channels = create_alarm_channels(qa.alarm_command, qa.alarm_file, qa.alarm_webhook)
@@ -86,6 +88,9 @@ class ScannerTwins:
         `now` is in POSIX seconds.
         """
         ingest = self._open()
+        if abs(now - self._closed_at) >= SECONDS_PER_DAY:
+            ingest.store.close_studies(now - MEMORY_S)
+            self._closed_at = now
         update_device_logs(ingest, now, self._quiet, DOSE_REPORT_WAIT_S, self._policy)
         for twin, log in ingest.logs.items():
             if twin not in self.logs or self.logs[twin].head_hash != log.head_hash:

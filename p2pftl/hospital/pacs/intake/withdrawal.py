@@ -183,6 +183,7 @@ def delete_series(store: StudyStore, key: str) -> None:
         "interruptions",
         "series_details",
         "uses",
+        "expiries",
     ):
         store.query(f"DELETE FROM {table} WHERE series = ?", key)
     for table in ("series", "identities"):
