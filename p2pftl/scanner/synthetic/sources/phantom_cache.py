@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -35,6 +35,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache import entry_file
 from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.cohort import DataSource, ProgressCallback, Sample, Shard
+from p2pftl.scanner.synthetic.sources.shipped_scans import read_shipped_scans
 
 if TYPE_CHECKING:  # they import torch and scipy, which list_samples() does not need
     from p2pftl.scanner.synthetic.acquisition import AcquiredImages
@@ -155,18 +156,28 @@ def _store_cases(
     folders = {key: root / case.cache_name for key, case in cases.items()}
     distinct = {folders[key]: case for key, case in cases.items()}
     missing = {folder: case for folder, case in distinct.items() if not _is_complete(folder)}
-    stored = len(distinct) - len(missing)
-    progress(stored, len(distinct))
     if missing:  # a cache that is complete may be read-only
+        shipped = list(read_shipped_scans(folder.name for folder in missing))
         with translate_cache_errors(place):
             make_cache_subfolder("synthetic", place)
-    with closing(map_in_processes(methodcaller("render"), [*missing.values()])) as results:
-        for done, (folder, rendered) in enumerate(zip(missing, results, strict=True), stored + 1):
-            case = missing[folder].postprocess_rendering(rendered)
+            for scan in shipped:
+                _write_case(root / scan.name, StoredCase(scan.facts, {}, scan.files))
+                del missing[root / scan.name]
+    stored = len(distinct) - len(missing)
+    progress(stored, len(distinct))
+    with closing(render_cases([*missing.values()])) as results:
+        for done, (folder, case) in enumerate(zip(missing, results, strict=True), stored + 1):
             with translate_cache_errors(place):
                 _write_case(folder, case)
             progress(done, len(distinct))
     return folders
+
+
+def render_cases(cases: Sequence[SyntheticCaseSpec]) -> Generator[StoredCase, None, None]:
+    """Render and scan cases on all cores, without the cache, and yield them in order."""
+    with closing(map_in_processes(methodcaller("render"), cases)) as results:
+        for case, rendered in zip(cases, results, strict=True):
+            yield case.postprocess_rendering(rendered)
 
 
 def load_case(folder: str | Path) -> StoredCase:
@@ -181,6 +192,14 @@ def load_case(folder: str | Path) -> StoredCase:
     problem = "a cached synthetic case was deleted or damaged during the run"
     fix = "run again to regenerate the case"
     raise DataError(codes.UNREADABLE_IMAGE, problem, where="synthetic CT cache", fix=fix)
+
+
+def store_case_arrays(folder: Path, arrays: Mapping[str, entry_file.Array]) -> None:
+    """Replace the arrays of a cached case, unless the cache is read-only."""
+    if entry := entry_file.read_entry(f"{folder}/{ENTRY}"):
+        head = {key: entry[0][key] for key in ("facts", "files")}
+        with suppress(OSError):
+            write_atomically(folder / ENTRY, entry_file.pack_entry(head, arrays), mode=0o600)
 
 
 def require_rendered_image(file: str) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, cast
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -31,6 +31,7 @@ from p2pftl.scanner.synthetic.sources.phantom_cache import (
     derive_patient_seed,
     load_case,
     require_rendered_image,
+    store_case_arrays,
 )
 
 if TYPE_CHECKING:  # it imports scipy, which list_samples() does not need
@@ -79,6 +80,7 @@ class SyntheticCT(SyntheticSource):
     cache: str = ""
     window: Window = (-550.0, 1500.0)
     has_ct_window: ClassVar[bool] = True
+    lazy_imports: ClassVar[tuple[str, ...]] = ("p2pftl.data.dicom.pixels",)
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the samples without rendering any image.
@@ -127,13 +129,18 @@ class SyntheticCT(SyntheticSource):
         Raises:
             DataError: E330 if the cache was damaged since
         """
-        stored = load_case(Path(samples[0].file).parent)
+        folder = Path(samples[0].file).parent
+        stored = load_case(folder)
         request = RenderRequest(**stored.facts["request"])
         pixel_mm = stored.facts["pixel_mm"]
-        if (slice_mm, kvp) == (request.thickness, request.kvp):
-            anatomy = stored.arrays["anatomy"]
-        else:
+        anatomy: npt.NDArray[Any]
+        if (slice_mm, kvp) != (request.thickness, request.kvp):
             anatomy = _rerender_anatomy(replace(request, thickness=slice_mm, kvp=kvp))
+        elif stored.arrays:
+            anatomy = stored.arrays["anatomy"]
+        else:  # the scans that are installed with p2pftl come without their anatomy
+            anatomy = _rerender_anatomy(request)
+            store_case_arrays(folder, {"anatomy": anatomy})
         rows = [int(Path(sample.file).stem) - 1 for sample in samples]
         return TrueAnatomy(anatomy[rows].astype(np.float32) / np.float32(STEPS_PER_HU), pixel_mm)
 
