@@ -66,6 +66,9 @@ from p2pftl.simulation.reaper import start_cleanup_process
 
 logger = logging.getLogger(__name__)
 
+# The actors run functions of these modules when a pass ends.
+ACTOR_MODULES = ("p2pftl.experiments.runner.final_models", "p2pftl.experiments.runner.evaluation")
+
 
 @track_activity("running the scenario")
 def run_scenario(
@@ -118,10 +121,11 @@ def run_scenario(
         "p2pftl", "report", str(folder.path.absolute())
     )
     has_private_cluster = executor == "ray" and address in (None, "local")
+    modules = [*list_actor_modules(scenario), *ACTOR_MODULES]
     with (
         closing(folder),
         folder.log,
-        warm_up_fork_server(list_actor_modules(scenario)) if has_private_cluster else nullcontext(),
+        warm_up_fork_server(modules) if has_private_cluster else nullcontext(),
         report_if_killed if report else nullcontext(),
         InterruptHandler(time_limit) as interrupts,
     ):

@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from p2pftl.experiments.runner.timing_trial import RoundCosts
 
 # CPU time of starting Ray, of starting one actor and of the report, relative to that of importing
-# torch and building the network. Fitted to idle runs with six and eight actors on two cores.
+# torch and building the network. Estimated from idle runs with forked actors on two cores.
 RAY_START_COST = 6.0
-ACTOR_START_COST = 2.0
+ACTOR_START_COST = 0.6
 REPORT_COST = 2.0
 # Rough costs of signing, sending, checking and merging messages, which the trial does not measure.
 SECONDS_PER_MESSAGE = 0.003
