@@ -145,7 +145,9 @@ class WorkerActor:
         self._working = 0  # requested steps that have not completed
         self._waiting = 0  # requested steps that have not begun
         self._outbox = _Outbox()
-        self._change = threading.Condition()
+        lock = threading.RLock()
+        self._change = threading.Condition(lock)  # wakes the call that reports to the driver
+        self._sendable = threading.Condition(lock)  # wakes the thread that sends
         for loop in (self._run_jobs, self._send_outgoing):
             threading.Thread(target=loop, daemon=True).start()
 
@@ -283,7 +285,7 @@ class WorkerActor:
         self.enqueue_step_requests(orders, moves)
         self.save_reported_states()
         with self._change:
-            self._wait_for_batch(self._has_news)
+            self._wait_for_batch(self._change, self._has_news)
             outbox = self._outbox
             news = StepReports(
                 self._run, tuple(outbox.steps), tuple(outbox.received), outbox.failed
@@ -329,7 +331,8 @@ class WorkerActor:
                 if envelope.envelope_id not in self._outbox.refused:
                     self._outbox.incoming.append(replace(envelope, payload=payloads[index]))
                     self._note_received(envelope)
-            self._change.notify_all()
+            if self._has_news():
+                self._change.notify_all()
 
     def find_received_messages(self, message_ids: Sequence[MessageId]) -> list[MessageId]:
         """Return which messages from a crashed sender have arrived, and refuse the others."""
@@ -434,6 +437,8 @@ class WorkerActor:
             self._outbox.since = self._outbox.since or time.monotonic()
             if step is not None:
                 self._dispatch_step(step)
+            if self._outbox.outgoing:
+                self._sendable.notify()
             self._change.notify_all()
 
     def _fit(self, name: str) -> None:
@@ -479,20 +484,20 @@ class WorkerActor:
         """Send messages to other actors, all messages for one actor in one call."""
         while True:
             with self._change:
-                self._wait_for_batch(lambda: bool(self._outbox.outgoing))
+                self._wait_for_batch(self._sendable, lambda: bool(self._outbox.outgoing))
                 outgoing = self._outbox.outgoing
                 self._outbox.outgoing = []
                 run = self._run
                 actors = dict(self._actors)
             self._report_failure("sending messages", lambda: _send_messages(run, actors, outgoing))  # noqa: B023
 
-    def _wait_for_batch(self, is_ready: Callable[[], bool]) -> None:
+    def _wait_for_batch(self, condition: threading.Condition, is_ready: Callable[[], bool]) -> None:
         """Wait until a report is ready, then briefly longer so that reports can be batched."""
         while not is_ready():
-            self._change.wait()
+            condition.wait()
         until = (self._outbox.since or time.monotonic()) + BATCH_DELAY
         while self._working and not self._outbox.failed and (left := until - time.monotonic()) > 0:
-            self._change.wait(left)
+            condition.wait(left)
         self._outbox.since = 0.0
 
 

@@ -37,6 +37,7 @@ class ActorRecord:
         known_version: version of the last `RoutingUpdate` sent to the actor
         location: where the actor runs, None until `location_ref` has been read
         frozen: whether the watchdog killed the actor for being unresponsive
+        has_reported: whether the actor has reported since the watchdog's last check
     """
 
     actor: Any
@@ -47,6 +48,7 @@ class ActorRecord:
     known_version: int = -1
     location: ActorLocation | None = None
     frozen: bool = False
+    has_reported: bool = False
 
 
 class ActorRegistry:

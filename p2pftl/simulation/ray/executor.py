@@ -415,6 +415,7 @@ class RayExecutor:
         except RayError:
             self._handle_dead_actor(number)
             return
+        self._actors[number].has_reported = True
         if news.failed is not None:
             raise news.failed.error
         if news.run != self._run:

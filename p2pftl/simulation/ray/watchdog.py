@@ -49,7 +49,7 @@ class _Probe:
 
 
 class ActorWatchdog:
-    """A background thread that pings all actors and kills the unresponsive ones.
+    """A background thread that pings silent actors and kills the unresponsive ones.
 
     Timeouts count checks, not seconds, so suspending this process does not get actors killed.
     An actor answers a ping with its progress, which the watchdog passes on to the displays.
@@ -98,6 +98,10 @@ class ActorWatchdog:
             if not ray.wait([record.location_ref], timeout=0)[0]:
                 return False  # it has not started yet
             record.location = ray.get(record.location_ref)
+        if record.has_reported:  # a ping would tell nothing new
+            record.has_reported = False
+            self._probes.pop(number, None)
+            return False
         probe = self._probes.get(number)
         if probe is None or ray.wait([probe.answer], timeout=0)[0]:
             answer = record.actor.list_progress.remote()
