@@ -5,16 +5,11 @@ VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/ready
 DEV := $(VENV)/dev-ready
-# uv installs faster than pip, and is used if it is present. `UV=` chooses pip.
+# uv installs faster than pip, and is used if it is present. `TORCH=default UV=` chooses pip.
 UV ?= $(shell command -v uv)
-# `TORCH=cpu` installs PyTorch without 4 GB of CUDA libraries. That needs uv, which pip can fetch.
-TORCH ?=
-PIP_INSTALL := $(BIN)/python -m pip install --disable-pip-version-check
-UV_INSTALL := $(or $(UV),$(BIN)/uv) pip install --python $(BIN)/python --compile-bytecode $(if $(TORCH),--torch-backend $(TORCH))
-INSTALL := $(if $(UV)$(TORCH),$(UV_INSTALL),$(PIP_INSTALL)) --quiet --constraint constraints.txt
-ifeq ($(UV),)
-INSTALL := $(if $(TORCH),$(PIP_INSTALL) --quiet uv && )$(INSTALL)
-endif
+# PyTorch's build: `auto` (without a GPU, the CPU build), `default`, or a backend of uv such as `cpu`.
+TORCH ?= auto
+INSTALL := @$(BIN)/python recipes/install.py --torch $(or $(TORCH),auto) --uv '$(UV)' -- --constraint constraints.txt
 # With PYTHONDONTWRITEBYTECODE, as in many containers, each actor would compile the package anew.
 COMPILE := $(BIN)/python -m compileall -q p2pftl
 OUT ?=
