@@ -173,6 +173,7 @@ def peers_table(rows: Sequence[Row]) -> str:
         "x packed in 2",
         "first round s",
         "p2pftl's",
+        "x p2pftl's first round",
         "memory GB",
     ]
     lines = [
@@ -188,6 +189,7 @@ def peers_table(rows: Sequence[Row]) -> str:
             _format_ratio(row, "packed_faster"),
             _one(row, "first_round_s", 1),
             _one(row, "p2pftl_first_round_s", 1),
+            _format_ratio(row, "p2pftl_sooner"),
             _one(row, "memory_gb", 1),
         ]
         for row in rows

@@ -73,7 +73,7 @@ def watch(
     *,
     folder: Path = ROOT,
     awaited: Path | None = None,
-    memory: bool = False,
+    memory: bool | Callable[[], bool] = False,
     terminal: bool = False,
     every: float = 0.5,
     **env: str,
@@ -83,7 +83,7 @@ def watch(
     Args:
         awaited: a file whose appearance is noted to 5 ms
         memory: sample it too; it costs the command up to a tenth of a core, so do not time such a
-            run
+            run. A function says when to sample.
         terminal: let it believe that it writes to one
 
     Raises:
@@ -117,7 +117,7 @@ def watch(
             seen.appeared = now
         if now >= due:
             due = now + every
-            _sample(child.pid, seen, memory)
+            _sample(child.pid, seen, memory() if callable(memory) else memory)
         time.sleep(
             0.005 if awaited is not None and seen.appeared != seen.appeared else min(0.02, every)
         )

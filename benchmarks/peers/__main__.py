@@ -124,6 +124,8 @@ def measure_peers(
             "first_round_s": [_told(run)["walls"][1] - run.started for run in runs],
             "p2pftl_first_round_s": [own.first_round_s for own in ours],
         }
+        starts = zip(row["first_round_s"], row["p2pftl_first_round_s"], strict=True)
+        row["p2pftl_sooner"] = [theirs / own for theirs, own in starts]
         if memory:
             sampled = run_peer(name, pythons[name], work, archive, memory=True)
             row["memory_gb"] = sampled.memory / measure.GIGABYTE
