@@ -116,6 +116,7 @@ class RayCluster:
             self.stop()
             raise
         except Exception as error:
+            cause = self._describe_start_failure(error)  # before Ray's logs are deleted
             self.stop()
             # `check_address` reached the head node, so this machine is not a node of the cluster.
             if isinstance(error, ConnectionError) and self.address and "://" not in self.address:
@@ -126,7 +127,7 @@ class RayCluster:
                     f" ray start --address={self.address}",
                 ) from error
             if self.address is None:
-                problem = f"Ray did not start: {self._describe_start_failure(error)}"
+                problem = f"Ray did not start: {cause}"
                 fix = "free some cores and try again, or use --executor local"
                 raise UsageError(codes.NO_RAY_CLUSTER, problem, fix=fix) from error
             problem = f"no Ray cluster at {self.address} ({type(error).__name__})"
