@@ -56,7 +56,7 @@ def main() -> int:
     elif install_cpu_build(chosen.uv or fetch_uv(), chosen.arguments):
         return 0
     else:
-        reason = "its CPU build is out of reach"
+        reason = "its CPU build is out of reach, or failed to install"
     print(f"installing with PyTorch's default build ({reason})", flush=True)
     if chosen.uv and not has_own_index:  # uv does not read pip's settings
         return install_with_uv(chosen.uv, chosen.arguments)
