@@ -6,9 +6,11 @@ Whoever is killed comes back or is named; nothing is left behind.
 from __future__ import annotations
 
 import os
+import random
 import re
 import shutil
 import signal
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -20,16 +22,21 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
+import numpy as np
 import psutil
 import pytest
 
 pytest.importorskip("ray")
+
+import ray
 
 from p2pftl.core import events
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
 from p2pftl.core.events import Event
 from p2pftl.core.params import Vector
 from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState
+from p2pftl.learning.privacy.dp_sgd import NoiseSource
+from p2pftl.learning.privacy.gaussian import add_noise
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
@@ -41,6 +48,8 @@ from p2pftl.topology.incidents import Crash
 from p2pftl.topology.links import Link
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.topologies import Ring
+from p2pftl.twin.secure_aggregation.masking import Roster, mask_values
+from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.settings import ProtocolSettings
 from tests.support.dashboard import BROWSER, open_actor, open_actors_page, read_login
 from tests.support.runs import keep_fast
@@ -58,6 +67,7 @@ from tests.support.toys import (
 )
 
 pytestmark = pytest.mark.ray
+needs_forks = pytest.mark.skipif(sys.platform != "linux", reason="actors are forked only on Linux")
 FOUR = Ring(twins=4).build(1)
 
 
@@ -156,6 +166,57 @@ def test_ray_dashboard_requires_auth_token(executor: RayExecutor) -> None:
     request = Request(f"{url}/logical/actors", headers={"Authorization": f"Bearer {token}"})
     with urlopen(request) as page:
         assert page.status == 200
+
+
+def call_in_each_actor(executor: RayExecutor, function: Callable[[], Any]) -> list[Any]:
+    """Call `function` in two new actors. Ray does not free a name at once, so each is new."""
+    names = [os.urandom(4).hex() for _ in range(2)]
+    executor.start_torch_import([(name,) for name in names])
+    assert len({executor.get_process_id(name) for name in names}) == 2
+    actors = map(ray.get_actor, names)
+    return ray.get([actor.call_in_worker_thread.remote(function) for actor in actors])
+
+
+@needs_forks
+def test_forked_actors_share_no_key_mask_or_unseeded_number(executor: RayExecutor) -> None:
+    def draw() -> dict[str, Any]:
+        import torch
+
+        keys = KeyStore.generate(["a", "b", "c"])
+        return {
+            "parent": os.getppid(),
+            "signing key": keys.private["a"].signing,
+            "exchange key": keys.private["a"].exchange,
+            "mask": mask_values(
+                np.zeros(8), Roster((("a", 0), ("b", 0))), keys.get_keys("a"), 0
+            ).tolist(),
+            "noise of DP-SGD": NoiseSource(None).draw_normal(8).tolist(),
+            "noise of a release": add_noise(np.zeros(8), 1.0, None).tolist(),
+            "random": random.random(),
+            "numpy": np.random.random(),
+            "torch": torch.rand(8).tolist(),
+            "ray": ray.ObjectRef.from_random().hex(),
+        }
+
+    first, second = call_in_each_actor(executor, draw)
+    assert first["parent"] == executor.cluster.fork_server.process.pid
+    assert [key for key in first if first[key] == second[key]] == ["parent"]
+
+
+def test_actor_refuses_a_call_without_the_token(executor: RayExecutor) -> None:
+    import grpc
+
+    _, token = read_login(executor.cluster.dashboard)
+    pid, _ = call_in_each_actor(executor, os.getpid)
+    connections = psutil.Process(pid).net_connections("tcp")
+    (port,) = {one.laddr.port for one in connections if one.status == psutil.CONN_LISTEN}
+    with grpc.insecure_channel(f"127.0.0.1:{port}", [("grpc.enable_http_proxy", 0)]) as channel:
+        for metadata in ([], [("authorization", "Bearer wrong")]):
+            with pytest.raises(grpc.RpcError) as refusal:
+                channel.unary_unary("/ray.rpc.CoreWorkerService/PushTask")(b"", metadata=metadata)
+            assert refusal.value.code() == grpc.StatusCode.UNAUTHENTICATED
+        ask = channel.unary_unary("/ray.rpc.CoreWorkerService/GetCoreWorkerStats")
+        assert ask(b"", metadata=[("authorization", f"Bearer {token}")])
 
 
 def test_ray_dashboard_shows_twins_and_rounds_in_browser(

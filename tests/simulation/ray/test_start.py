@@ -1,0 +1,128 @@
+"""Test a private cluster whose start fails, whose fork server dies, or that has logical GPUs."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+import ray
+
+from p2pftl.core import events
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.resources import measure_gpu_memory
+from p2pftl.scenario.federation import build_federation
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.process_packing import assign_participants_to_processes
+from p2pftl.simulation.ray.cluster import START_ATTEMPTS, RayCluster
+from p2pftl.simulation.ray.executor import RayExecutor
+from p2pftl.topology.topologies import Ring
+from tests.simulation.ray.test_executor import killer, needs_forks
+from tests.support.toys import conduct, toy
+
+QUICKSTART = Path(__file__).parents[3] / "scenarios" / "quickstart.yaml"
+SIXTEEN = {f"ct-{number:02}": 1.0 for number in range(16)}
+
+
+def pretend_gpus(folder: Path, monkeypatch: pytest.MonkeyPatch, *mebibytes: object) -> None:
+    rows = [f"echo '{index}, GPU-{index}abc, {size}'" for index, size in enumerate(mebibytes)]
+    (folder / "nvidia-smi").write_text("\n".join(["#!/bin/sh", *rows]))
+    (folder / "nvidia-smi").chmod(0o755)
+    monkeypatch.setenv("PATH", str(folder), prepend=os.pathsep)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+
+
+@pytest.mark.parametrize(
+    ("visible", "expected"), [("1", (2 << 20,)), ("GPU-0a,2", (1 << 20, 0)), ("", ())]
+)
+def test_gpu_memory_is_measured_for_visible_devices_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, visible: str, expected: tuple[int, ...]
+) -> None:
+    pretend_gpus(tmp_path, monkeypatch, 1, 2, "[N/A]")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    assert measure_gpu_memory() == expected
+
+
+@pytest.mark.parametrize(
+    ("gigabytes", "backbone", "setting", "actors"),
+    [
+        ([8], 0, "auto", 5),
+        ([8], 350_000_000, "auto", 2),
+        ([80, 4], 0, "auto", 4),
+        ([80], 0, "auto", 17),
+        ([0, 0], 0, "auto", 2),
+        ([4], 0, 1, 17),
+    ],
+)
+def test_automatic_packing_of_twins_and_cloud_fits_the_smallest_gpu(
+    monkeypatch: pytest.MonkeyPatch, gigabytes: list[int], backbone: int, setting: Any, actors: int
+) -> None:
+    monkeypatch.setattr("p2pftl.scenario.process_packing.measure_usable_memory", lambda: 2**40)
+    sizes = [size * 10**9 for size in gigabytes]
+    packing = assign_participants_to_processes(SIXTEEN, ["cloud"], setting, 8, backbone, sizes)
+    assert len(packing.workers) == actors
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+def test_sixteen_twins_on_a_small_logical_gpu_get_two_actors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pretend_gpus(tmp_path, monkeypatch, 4000)
+    monkeypatch.setattr(ray, "init", partial(ray.init, num_gpus=1))
+    executor = RayExecutor(run="gpus")
+    try:
+        sizes = executor.cluster.gpu_memory
+        assert sizes == RayCluster("an existing cluster", "gpus").gpu_memory == (4000 << 20,)
+        scenario = load_scenario(QUICKSTART, ["topology.twins=16"])
+        executor.start_torch_import(
+            build_federation(scenario).assign_worker_processes(32, sizes).workers
+        )
+        assert executor.run_with_torch(lambda: os.environ["CUDA_VISIBLE_DEVICES"]) == "0"
+        assert len({executor.get_process_id(f"ct-{number:02}") for number in range(1, 17)}) == 2
+    finally:
+        executor.stop()
+
+
+@pytest.mark.ray
+def test_failing_start_is_repeated_and_the_error_names_its_cause(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def fail(**_: object) -> None:
+        logs = Path(os.environ["RAY_TMPDIR"], "ray", "session_latest", "logs")
+        logs.mkdir(parents=True, exist_ok=True)
+        (logs / "raylet.err").write_text("Check failed: Timed out waiting for file agent_port")
+        raise Exception("The current node timed out during startup.")
+
+    monkeypatch.setattr(ray, "init", fail)
+    notices: list[str] = []
+    cluster = RayCluster(None, "failing", notices.append)
+    with pytest.raises(UsageError, match=r"E604.*agent.*15 s"):
+        cluster.connect()
+    assert len(notices) == START_ATTEMPTS - 1
+    assert not cluster.folder.exists()
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+@needs_forks
+def test_actor_comes_back_without_the_fork_server_and_gives_the_same_digest(tmp_path: Path) -> None:
+    run = toy(Ring(twins=4).build(1), rounds=8, rate=0.1)
+    crews = [run.names[:2], run.names[2:]]
+    executor = RayExecutor(run="orphans")
+    try:
+        forked = conduct(run, executor, tmp_path / "forked", crews=crews)
+        server = executor.cluster.fork_server.process
+        assert psutil.Process(executor.get_process_id("ct-01")).parent() == server
+        server.kill()
+        kill = killer(executor, ["ct-01"], 9)
+        outcome = conduct(run, executor, tmp_path / "killed", crews=crews, watch=kill)
+        assert {event.twin for event in outcome.of(events.Revived)} == {"ct-01", "ct-02"}
+        assert [event.rounds for event in outcome.of(events.TwinDone)] == [8] * 4
+        plain = conduct(run, executor, tmp_path / "plain", crews=[run.names])
+        assert plain.digest == forked.digest
+    finally:
+        executor.stop()
