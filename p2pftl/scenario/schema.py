@@ -186,7 +186,8 @@ class Scenario:
         models: which parameters of each twin's last and best model to save in the run folder:
             "all", "trained" (parameters that were ever trained or shared) or "none"
         twins_per_actor: number of twins that share a Ray actor. "auto" uses one actor per twin for
-            up to 16 twins if memory allows, and otherwise at most one actor per core
+            up to 16 twins if memory allows, and otherwise at most one actor per core. With GPUs,
+            it starts no more actors than fit into their free memory
         variants: named sets of changes to this scenario, for `p2pftl compare` (at most 1000)
         seeds: the seeds with which `p2pftl compare` repeats each variant
         tune: hyperparameter search that `p2pftl compare` first runs for each variant, or null for
