@@ -81,8 +81,8 @@ def open_data(model: TrainedModel, path: Path, scratch: Path) -> RescannableData
         return _Unlabelled(model, path)
     try:
         return _Labelled(list_labelled_data(model, path, scratch, ()))
-    except DataError:
-        return _Unlabelled(model, path)
+    except DataError as error:
+        return _Unlabelled(model, path, f"{error.code} {error.problem}")
 
 
 class _Labelled:
@@ -110,6 +110,10 @@ class _Labelled:
         notes = [note for note in data.catalogue.notes if not note.startswith(NOTE_ON_SPLITS)]
         if data.selection:
             notes.append(f"the images are {data.selection}")
+        if rescanned := sum(bool(sample.rescan) for sample in data.samples):
+            notes.append(
+                f"the run had rescanned {rescanned:,} images, and each change adds to that"
+            )
         labels = data.labels if data.model.is_classifier else stack_targets(data.scored_samples)
         return Cases(data.bags, data.patients, data.catalogue.group == "patient", notes, labels)
 
@@ -117,12 +121,12 @@ class _Labelled:
 class _Unlabelled:
     is_synthetic = False
 
-    def __init__(self, model: TrainedModel, path: Path) -> None:
+    def __init__(self, model: TrainedModel, path: Path, reason: str = "a single file") -> None:
         self._model = model
         self._path = path
         self._images = choose_preprocessing(model, [path])
         self._level = choose_grouping_level(model, self._images, None)
-        self._notes = ["found no labels for this model; p2pftl evaluate tells what it needs"]
+        self._notes = [f"found no labels for this model, so all images are used ({reason})"]
         self._case_keys: list[str] = []
         self._series_keys: list[str] = []
         self._patient_keys: list[str] = []
