@@ -345,9 +345,11 @@ class Scenario:
     def incidents_rescan_archive(self) -> bool:
         """Whether a scanner incident rescans the stored studies, because no new ones arrive.
 
-        With privacy it does not, because a patient's statistics are released only once.
+        With privacy it does not, because a patient's statistics are released only once. The
+        baselines of a private run must have its images, so they follow the same rule.
         """
-        return self.data.source.can_rescan and self.arrivals is None and self.privacy is None
+        has_fixed_archive = self.data.source.can_rescan and self.arrivals is None
+        return has_fixed_archive and not self.treats_patients_alone
 
     @property
     def columns(self) -> Columns:

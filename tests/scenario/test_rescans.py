@@ -249,6 +249,18 @@ def test_incident_without_arrivals_adds_to_twin_ends_and_survives_restart(source
     assert np.mean(read_at(link, 17) - before) == pytest.approx(0, abs=3)
 
 
+def test_local_baseline_of_private_run_gets_the_same_images_after_an_incident(sources, tmp_path):
+    step = {"kind": "hu_step", "twin": "ct-01", "at": 1, "hu": 100}
+    keys = {"method": "gossip_lda", "privacy": {"epsilon": 8}, "device": DEVICE, "rounds": 2}
+    data = sources["dicom"]["data"] | {"test": 0.4, "validation": 0.01}
+    plan = compile_plan(make_scenario(tmp_path, keys, data=data, incidents=[step]))
+    private, alone = (
+        read_at(one.make_participant_factory(None)("ct-01").device_link, 5)
+        for one in (plan, plan.without_exchange())
+    )
+    assert np.array_equal(private, alone)
+
+
 def test_quarantine_takes_back_images_that_an_incident_rescanned(sources, tmp_path):
     step = {"kind": "hu_step", "twin": "ct-01", "at": 3, "hu": 100}
     link = build_link(
