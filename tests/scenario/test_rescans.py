@@ -12,6 +12,7 @@ import yaml
 import p2pftl
 from p2pftl.core.errors import P2pftlError, ScenarioError
 from p2pftl.data.acquisition_settings import TwinScanner
+from p2pftl.experiments.comparison.fairness_checks import get_fairness_conditions
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.hospital.live_scenario import load_scenario_from_dict, make_live_settings
 from p2pftl.scanner.simulator.faults import FAULT_KINDS
@@ -170,6 +171,15 @@ def test_test_patients_are_rescanned_by_their_own_twin_under_any_method(keys, so
         for sample in (*shard.train, *shard.test):
             new, old = source.read([sample, replace(sample, rescan=None)]).pixels
             assert np.median(new - old) == (60 if sample in (*own.train, *own.own_test) else 0)
+
+
+def test_comparison_tells_rescanned_from_stored_images(sources, tmp_path):
+    stored, shifted, pooled = (
+        get_fairness_conditions(build_federation(make_scenario(tmp_path, sources["dicom"], **keys)))
+        for keys in ({}, {"twins": SHIFTED}, {"twins": SHIFTED, "method": "pooled"})
+    )
+    assert stored.test != shifted.test == pooled.test
+    assert stored.studies != shifted.studies == pooled.studies
 
 
 def test_coarse_images_without_headers_take_their_tube_load_from_the_twin(sources, tmp_path):

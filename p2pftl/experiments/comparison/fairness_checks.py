@@ -214,7 +214,8 @@ def _describe_scanner(federation: Federation, name: str) -> str:
 
 def _format_sample_key(sample: Sample) -> str:
     # A private run does not merge near copies, so it can number the same patients differently.
-    return f"{sample.location} {sample.label} {'' if sample.file else sample.patient}"
+    key = f"{sample.location} {sample.label} {'' if sample.file else sample.patient}"
+    return f"{key} {sample.rescan.describe()}" if sample.rescan else key
 
 
 def _describe_initial_weights(scenario: Scenario) -> str:
