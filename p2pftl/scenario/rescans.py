@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
+from itertools import compress
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
@@ -125,7 +126,8 @@ def _rescan_twin(
     declared = StoredScan()
     notes = []
     completed = (scan.fill_from(source.declared_scan or declared) for scan in scans)
-    if scanner.dose < 1 and any(scan.is_coarse and not scan.mas for scan in completed):
+    lacks_noise_level = [scan.is_coarse and not scan.mas for scan in completed]
+    if scanner.dose < 1 and any(lacks_noise_level):
         usual = scanner.resolve(scenario.kernels)
         declared = StoredScan(kvp=usual.kvp, mas=usual.mas / usual.pitch, slice_mm=usual.slice_mm)
         unused = tuple(key for key in unused if key not in ("mas", "pitch", *FIXED_KEYS))
@@ -139,10 +141,14 @@ def _rescan_twin(
         scanner.dose,
         scanner.hu_offset,
         kernels=scenario.kernels,
-        declared=declared,
         seed=scenario.data_seed,
     )
-    changed = _select_changed(attach_rescan(source, samples, change), scans)
+    # Only the images that need them get the twin's settings, so that no patient affects another.
+    lacking = [*compress(samples, lacks_noise_level)]
+    stand_in = replace(change, declared=declared)
+    filled = dict(zip(lacking, attach_rescan(source, lacking, stand_in), strict=True))
+    attached = [filled.get(one, one) for one in attach_rescan(source, samples, change)]
+    changed = _select_changed(attached, scans)
     if settings := change.describe():
         note = f"{len(changed)} of {len(samples)} images are rescanned with {settings}"
         if len(changed) < len(samples):

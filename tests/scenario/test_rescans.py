@@ -12,6 +12,7 @@ import yaml
 import p2pftl
 from p2pftl.core.errors import P2pftlError, ScenarioError
 from p2pftl.data.acquisition_settings import TwinScanner
+from p2pftl.data.cohort import Sample, Shard
 from p2pftl.experiments.comparison.fairness_checks import get_fairness_conditions
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.hospital.live_scenario import load_scenario_from_dict, make_live_settings
@@ -19,8 +20,10 @@ from p2pftl.scanner.simulator.faults import FAULT_KINDS
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from p2pftl.scenario.rescans import rescan_shards
 from p2pftl.scenario.serialize import dump_scenario
-from tests.support.scanner.stored_ct import make_scenario, write_sources
+from tests.support.data.hospital import make_slice, save
+from tests.support.scanner.stored_ct import draw_body, make_scenario, write_sources
 from tests.support.setting_effects import list_keys, record_run
 
 SETTINGS = {
@@ -211,6 +214,22 @@ def test_rescanned_patient_does_not_depend_on_other_patients(sources, tmp_path):
     fewer = read_by_file(data | {"manifest": str(tmp_path / "fewer.csv")})
     assert len(fewer) == len(others)
     assert fewer.items() < read_by_file(data).items()
+
+
+def test_patient_without_tube_load_does_not_change_the_noise_of_another(sources, tmp_path):
+    scenario = make_scenario(tmp_path, sources["dicom"], twins={"ct-01": {"dose": 0.5, "kvp": 80}})
+    samples = []
+    for number, exposure in enumerate((80, None), 1):
+        header = {"PixelSpacing": [4, 4], "KVP": None, "Exposure": exposure}
+        file = tmp_path / f"{number}.dcm"
+        save(make_slice(draw_body(number), number, **header), file)
+        samples.append(Sample(str(file), 0, 0, f"p{number}"))
+
+    def read_first(*own):
+        shards, _ = rescan_shards(scenario, {"ct-01": Shard(own, (), ())}, "")
+        return scenario.data.source.read(shards["ct-01"].train).pixels[0]
+
+    assert np.array_equal(read_first(samples[0]), read_first(*samples))
 
 
 def test_described_live_and_resumed_scanners_keep_stored_images(sources, tmp_path):
