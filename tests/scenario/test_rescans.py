@@ -176,6 +176,17 @@ def test_test_patients_are_rescanned_by_their_own_twin_under_any_method(keys, so
             assert np.median(new - old) == (60 if sample in (*own.train, *own.own_test) else 0)
 
 
+@pytest.mark.parametrize("folds", [2, "sites"])
+def test_private_split_rescans_the_same_patients_in_every_fold(folds, sources, tmp_path):
+    shifted = []
+    for fold in (1, 2):
+        data = sources["studies"]["data"] | {"per_patient": True, "folds": folds, "fold": fold}
+        keys = {"data": data | {"validation": 0.01}}
+        shards = build_federation(make_scenario(tmp_path, keys, twins=SHIFTED)).shards.values()
+        shifted.append({one for s in shards for one in (*s.train, *s.test) if one.rescan})
+    assert shifted[0] == shifted[1] != set()
+
+
 def test_comparison_tells_rescanned_from_stored_images(sources, tmp_path):
     stored, shifted, pooled = (
         get_fairness_conditions(build_federation(make_scenario(tmp_path, sources["dicom"], **keys)))
