@@ -38,7 +38,7 @@ def read_shipped_scans(names: Iterable[str]) -> Iterator[ShippedScan]:
 def write_shipped_scans(scans: Iterable[ShippedScan], file: Path) -> None:
     """Write an archive of scans. It has no timestamps, so equal scans give equal bytes."""
     index = {}
-    members = {}
+    members: dict[str, bytes] = {}
     for scan in scans:
         index[scan.name] = {"facts": scan.facts, "files": list(scan.files)}
         members |= {f"{scan.name}/{name}": content for name, content in scan.files.items()}

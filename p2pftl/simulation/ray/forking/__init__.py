@@ -12,4 +12,6 @@ A client that gets no fork becomes a new Python process, as if there were no `py
 
 `control.py` is the driver's side. See
 https://docs.ray.io/en/latest/ray-core/handling-dependencies.html for `py_executable`.
+
+May import: core and the rest of simulation, but not Ray.
 """

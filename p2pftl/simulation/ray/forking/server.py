@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import fcntl
 import gc
+import io
 import json
 import os
 import resource
@@ -81,7 +82,7 @@ def _serve(listener: socket.socket, late_modules: Sequence[str]) -> _Request:
     # Without a buffer, `select` sees every line that has not been read.
     with open(0, "rb", buffering=0, closefd=False) as modules:
         while True:
-            if modules in select.select([modules, listener], [], [])[0]:
+            if modules.fileno() in select.select([modules.fileno(), listener.fileno()], [], [])[0]:
                 if not (line := modules.readline()):
                     os._exit(0)
                 _preload(line.decode().strip())
@@ -107,7 +108,8 @@ def _serve(listener: socket.socket, late_modules: Sequence[str]) -> _Request:
 
 def _preload(module: str) -> None:
     # An actor that needs a missing package reports it, with the way to install it.
-    with suppress(ImportError), redirect_stdout(sys.stderr):
+    # A library's banner on stdout would be logged as a refusal.
+    with suppress(ImportError), redirect_stdout(io.StringIO()):
         import_module(module)
 
 
