@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -52,10 +53,13 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     scanners = np.unique([one.scanner for one in plan.catalogue.samples], return_inverse=True)[1]
     thirds = 3 * scanners + deal_patients(nodules, scanners, 3, "thirds")
     training = _select_training(plan, nodules)
+    # A private run has a split of its own.
+    private_shards = restore_plan(out / "private").acquired_shards
+    released = _select_training(replace(plan, acquired_shards=private_shards), nodules)
     return {
         "changes": {
             "secure sum": _compare_secure_sum(training, nodules),
-            "run": _compare_run(out / "private", plan, training, nodules, projections["ct"]),
+            "run": _compare_run(out / "private", plan, released, nodules, projections["ct"]),
         },
         "exact audit": audit_run(out / "exact", shadows=0)["attacks"],
         "private audit": audit_run(out / "private", shadows=0)["attacks"],
