@@ -18,6 +18,7 @@ import sysconfig
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
@@ -128,9 +129,13 @@ def install_with_pip(arguments: Sequence[str]) -> int:
     return pip.returncode
 
 
-def list_installed() -> set[Path]:
-    """List the metadata folders of the packages in this environment."""
-    return set(Path(sysconfig.get_path("purelib")).glob("*.dist-info"))
+def list_installed() -> set[tuple[Path, int]]:
+    """List the metadata folders of this environment's packages, with their times of change."""
+    found = set()
+    for folder in Path(sysconfig.get_path("purelib")).glob("*.dist-info"):
+        with suppress(FileNotFoundError):  # pip is replacing it
+            found.add((folder, folder.stat().st_mtime_ns))
+    return found
 
 
 def describe_pip_step(log: Sequence[str], installed: int) -> str:
