@@ -235,6 +235,8 @@ class Leaky(Pull):
 class Grey:
     """A data source of grey 2 x 2 images that hold their sample's number."""
 
+    can_rescan = False
+
     def read(self, samples: Sequence[Sample]) -> Cohort:
         pixels = (
             np.array([sample.index for sample in samples], np.uint8)[:, None, None]

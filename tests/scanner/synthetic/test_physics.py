@@ -19,8 +19,8 @@ from p2pftl.scanner.synthetic.acquisition import (
 )
 from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 from p2pftl.scanner.synthetic.modulation import measure_water_diameter
-from p2pftl.scanner.synthetic.reacquisition import AcquiredStudy, reacquire_patient
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
+from p2pftl.scanner.synthetic.study_stream import AcquiredStudy, reacquire_patient
 
 KERNELS = {"Body42": Kernel("standard", ((0.42, 0.5), (0.68, 0.1)))}
 SIZE, PIXEL = 96, 4.2
