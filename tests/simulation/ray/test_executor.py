@@ -10,10 +10,8 @@ import random
 import re
 import shutil
 import signal
-import sys
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import ip_address
@@ -32,7 +30,6 @@ import ray
 
 from p2pftl.core import events
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
-from p2pftl.core.events import Event
 from p2pftl.core.params import Vector
 from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState
 from p2pftl.learning.privacy.dp_sgd import NoiseSource
@@ -51,6 +48,7 @@ from p2pftl.topology.topologies import Ring
 from p2pftl.twin.secure_aggregation.masking import Roster, mask_values
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.settings import ProtocolSettings
+from tests.support.actors import killer, needs_forks
 from tests.support.dashboard import BROWSER, open_actor, open_actors_page, read_login
 from tests.support.runs import keep_fast
 from tests.support.toys import (
@@ -67,7 +65,6 @@ from tests.support.toys import (
 )
 
 pytestmark = pytest.mark.ray
-needs_forks = pytest.mark.skipif(sys.platform != "linux", reason="actors are forked only on Linux")
 FOUR = Ring(twins=4).build(1)
 
 
@@ -102,24 +99,6 @@ def packed(run: Toy) -> list[tuple[str, ...]]:
     alone = [name for name in run.names if run.simulated_network.crashes(name)]
     rest = [name for name in run.names if name not in alone]
     return [tuple(rest[0::2]), tuple(rest[1::2]), *((name,) for name in alone)]
-
-
-def killer(
-    executor: RayExecutor, names: Sequence[str], rounds: int, number: int = signal.SIGKILL
-) -> Callable[[Event], None]:
-    """A sink that kills the processes of `names` when so many rounds are done, or sends them
-    another signal.
-    """
-    left = Counter(rounds=rounds)
-
-    def watch(event: Event) -> None:
-        left["rounds"] -= isinstance(event, events.RoundDone)
-        if left["rounds"] == 0:
-            left["rounds"] = -1
-            for pid in {executor.get_process_id(name) for name in names}:
-                os.kill(pid, number)
-
-    return watch
 
 
 @pytest.mark.parametrize(

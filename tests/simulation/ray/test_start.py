@@ -20,7 +20,7 @@ from p2pftl.scenario.process_packing import assign_participants_to_processes
 from p2pftl.simulation.ray.cluster import START_ATTEMPTS, RayCluster
 from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.topology.topologies import Ring
-from tests.simulation.ray.test_executor import killer, needs_forks
+from tests.support.actors import killer, needs_forks
 from tests.support.toys import conduct, toy
 
 QUICKSTART = Path(__file__).parents[3] / "scenarios" / "quickstart.yaml"
