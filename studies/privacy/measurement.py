@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -53,13 +52,10 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     scanners = np.unique([one.scanner for one in plan.catalogue.samples], return_inverse=True)[1]
     thirds = 3 * scanners + deal_patients(nodules, scanners, 3, "thirds")
     training = _select_training(plan, nodules)
-    # A private run has a split of its own.
-    private_shards = restore_plan(out / "private").acquired_shards
-    released = _select_training(replace(plan, acquired_shards=private_shards), nodules)
     return {
         "changes": {
             "secure sum": _compare_secure_sum(training, nodules),
-            "run": _compare_run(out / "private", plan, released, nodules, projections["ct"]),
+            "run": _compare_run(out / "private", plan, training, nodules, projections["ct"]),
         },
         "exact audit": audit_run(out / "exact", shadows=0)["attacks"],
         "private audit": audit_run(out / "private", shadows=0)["attacks"],
@@ -109,7 +105,8 @@ def _compare_run(
         lambda name: make_generator(plan.scenario.seed, "release", name, 0),
     )
     units = project_to_sphere(nodules.embeddings, projection)
-    fitted = (heads.fit_shared_head(one, projection) for one in (total.values, own))
+    statistics = total.values[: len(own)]  # the contributors' flags follow
+    fitted = (heads.fit_shared_head(one, projection) for one in (statistics, own))
     return _compare_scores(*(heads.compute_scores(head, units) for head in fitted))
 
 
