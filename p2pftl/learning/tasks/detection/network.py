@@ -35,9 +35,9 @@ from torchvision.models.detection.rpn import (
     concat_box_prediction_layers,
 )
 
+from p2pftl.learning.networks.feature_extractor import FeatureExtractor
 from p2pftl.learning.networks.structure import GroupedNetwork
 from p2pftl.learning.tasks.box_metrics import MAX_DETECTIONS, MIN_SCORE
-from p2pftl.learning.tasks.detection.backbone import FeatureExtractor
 
 ROI_SIZE = 4
 STAGE_IOUS = (0.5, 0.6, 0.7)

@@ -176,7 +176,7 @@ class Detection(NetworkTask):
         import torch
 
         from p2pftl.learning.networks.custom_model import translate_user_code_errors
-        from p2pftl.learning.tasks.detection.backbone import FeatureExtractor
+        from p2pftl.learning.networks.feature_extractor import FeatureExtractor
         from p2pftl.learning.tasks.detection.network import CascadeRcnn
 
         with translate_user_code_errors(
