@@ -27,9 +27,9 @@ from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patient_alone
 from p2pftl.data.files import describe_file_by_position, resize_to_square, translate_os_error
 from p2pftl.data.findings import WarningCollector
+from p2pftl.data.image_file import ImageMetadata, PictureDecoder
 from p2pftl.data.near_copies import find_near_copies
 from p2pftl.data.patients import FINGERPRINT_BYTES, make_sample_identity
-from p2pftl.data.sources.image_file import ImageMetadata, PictureDecoder
 from p2pftl.data.sources.images import Images, select_images
 from p2pftl.data.sources.layouts.image_folder import is_image
 from p2pftl.learning.lda.projection import Projection, count_projected_dims, fit_projection

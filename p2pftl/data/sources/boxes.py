@@ -34,6 +34,7 @@ from p2pftl.data.findings import (
     raise_if_error,
     summarize_skip_reasons,
 )
+from p2pftl.data.image_file import ImageMetadata
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import hash_samples
 from p2pftl.data.series_boxes import SlicePlacement
@@ -41,7 +42,6 @@ from p2pftl.data.slice_geometry import SliceOrientation, compute_letterbox_place
 from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.file_source import FileSource
-from p2pftl.data.sources.image_file import ImageMetadata
 from p2pftl.data.sources.images import Images, check_ct_pictures_are_grey
 from p2pftl.data.sources.layouts.boxes import (
     divide_coco_files,

@@ -45,6 +45,11 @@ from p2pftl.data.findings import (
     WarningCollector,
     raise_if_error,
 )
+from p2pftl.data.image_file import (
+    FILE_CAP,
+    ImageMetadata,
+    PictureDecoder,
+)
 from p2pftl.data.manifest import (
     Manifest,
     ManifestRow,
@@ -56,11 +61,6 @@ from p2pftl.data.patients import (
 )
 from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.file_source import FileSource
-from p2pftl.data.sources.image_file import (
-    FILE_CAP,
-    ImageMetadata,
-    PictureDecoder,
-)
 from p2pftl.data.sources.layouts.class_folders import FolderLevels
 from p2pftl.data.sources.layouts.image_folder import (
     MASK,

@@ -230,7 +230,7 @@ def _find_row_volumes(row: ManifestRow, finder: VolumeFinder) -> list[VolumeFile
     kinds = finder.identify_files(row.file, row.where)
     volumes = finder.find_volumes(kinds, row.file, row.where)
     niftis = {path for path, kind in kinds.items() if kind.name == NIFTI}
-    finder.notes.reasons["files"] += [_OTHER_NIFTI] * len(niftis - {own.nifti for own in volumes})
+    finder.notes.reasons["files"] += [_OTHER_NIFTI] * len(niftis - {own.file for own in volumes})
     if not volumes and finder.broken == "refuse" and all(k.name != "CT" for k in kinds.values()):
         raise DataError(
             codes.INVALID_VOLUME,

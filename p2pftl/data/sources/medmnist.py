@@ -23,7 +23,8 @@ from p2pftl.data.cache.decode_cache import DecodedItem, FileDecoder, ListedFile
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample
 from p2pftl.data.colour import RGB_CHANNELS
 from p2pftl.data.findings import DataWarning, raise_if_error
-from p2pftl.data.sources.npz import MEMBER_CAP, Npz
+from p2pftl.data.npz_file import MEMBER_CAP
+from p2pftl.data.sources.npz import Npz
 
 _SUFFIXES = {28: "", 64: "_64", 128: "_128", 224: "_224"}  # of file names and keys, by resolution
 _NO_PATIENTS = DataWarning(

@@ -5,16 +5,14 @@ from __future__ import annotations
 import math
 import zipfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import IO, Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
 from annotated_types import Interval
-from numpy.lib import format as npy
 from PIL import Image
 
 from p2pftl.core import codes
@@ -30,7 +28,7 @@ from p2pftl.data.colour import (
     get_pixel_shape,
     map_channels,
 )
-from p2pftl.data.files import check_regular_file, resize_to_square, translate_os_error
+from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import (
     DataWarning,
     WarningCollector,
@@ -38,6 +36,7 @@ from p2pftl.data.findings import (
 )
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.near_copies import SIGNATURE_BYTES, compute_signature
+from p2pftl.data.npz_file import COUNT_CAP, open_array, open_npz
 from p2pftl.data.patients import hash_pixels
 from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.file_source import FileSource
@@ -45,10 +44,7 @@ from p2pftl.data.sources.listing import CopyRule, ListedItem, Listing, explain_m
 from p2pftl.data.volumes.signature import compute_volume_signature
 
 ARCHIVE_PARTS = ("train", "val", "test")
-MEMBER_CAP = 16 * 2**30  # bytes of one array; rows are streamed, never held together
 SIDE_CAP = 4096  # pixels
-COUNT_CAP = 5_000_000  # images in one part
-_AGAIN = "download or copy the archive again"
 _NO_PATIENTS = explain_missing_patients("add test_images and test_labels of other patients")
 _MADE_GREY = DataWarning(
     codes.IMAGE_CONVERTED,
@@ -266,18 +262,8 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
 
     def decode(self, item: _Part) -> DecodedItem[_PartFacts]:
         (path,) = self.list_files(item)
-        check_regular_file(path, item.where)
-        try:
-            with zipfile.ZipFile(path) as archive:
-                return self._decode_part(archive, item)
-        except DataError:
-            raise
-        except PermissionError as failure:
-            error = translate_os_error(failure, item.where)
-        except Exception:  # each compression method raises different exception types
-            problem = "the file is not an .npz archive, or is damaged"
-            error = DataError(codes.UNREADABLE_IMAGE, problem, where=item.where, fix=_AGAIN)
-        raise error
+        with open_npz(path, item.where) as archive:
+            return self._decode_part(archive, item)
 
     def _decode_part(self, archive: zipfile.ZipFile, part: _Part) -> DecodedItem[_PartFacts]:
         name = f"{part.name}_images"
@@ -290,7 +276,7 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
             nothing = _PartFacts(np.empty((0, 1), np.int64), np.empty((0, 16), np.uint8))
             empty = np.empty((0, *self.shape), np.uint8)
             return DecodedItem(nothing, {"images": empty, "signatures": np.empty(0, np.uint8)})
-        with _open_array(archive, name, part.where) as (stream, shape, dtype):
+        with open_array(archive, name, part.where) as (stream, shape, dtype):
             stored = self._check_images(name, shape, dtype, part.where)
             labels = self._read_labels(archive, part, shape[0])
             images = self.cache.allocate_array((shape[0], *self.shape), np.uint8)
@@ -355,7 +341,7 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
         problem = f"the archive has no array {name}"
         fix = "add the labels"
         if f"{name}.npy" in archive.namelist():
-            with _open_array(archive, name, part.where) as (stream, shape, dtype):
+            with open_array(archive, name, part.where) as (stream, shape, dtype):
                 fits = shape == (count, width) or (shape, width) == ((count,), 1)
                 if fits and dtype.kind in "iub":
                     labels = np.frombuffer(stream.read(count * width * dtype.itemsize), dtype)
@@ -370,31 +356,3 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
 def _choose_colour_sample(count: int) -> set[int]:
     """Choose the rows to check for colour, avoiding a fixed stride that may hit only one class."""
     return set(make_generator(0, "colour sample").permutation(count)[:_COLOUR_SAMPLE].tolist())
-
-
-@contextmanager
-def _open_array(
-    archive: zipfile.ZipFile, name: str, where: str
-) -> Iterator[tuple[IO[bytes], tuple[int, ...], np.dtype[np.generic]]]:
-    """Open an array, check its header, and yield (stream of its bytes, shape, dtype)."""
-    member = archive.getinfo(f"{name}.npy")
-    # Reject zip bombs: an array above 64 MB may be compressed at most 500 times.
-    if member.file_size > min(MEMBER_CAP, max(2**26, 500 * member.compress_size)):
-        problem = (
-            f"array {name} decompresses to {member.file_size >> 20} MB, which is not plausible"
-        )
-        raise DataError(codes.UNREADABLE_IMAGE, problem, where=where)
-    with archive.open(member) as stream:
-        readers = {(1, 0): npy.read_array_header_1_0, (2, 0): npy.read_array_header_2_0}
-        shape, is_fortran, dtype = readers[npy.read_magic(stream)](stream)
-        if dtype.hasobject:
-            problem = f"array {name} holds Python objects, which are never loaded"
-            raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix="store numbers")
-        if stream.tell() + math.prod(shape) * dtype.itemsize > member.file_size:
-            problem = f"array {name} is truncated"
-            raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=_AGAIN)
-        if is_fortran and len(shape) > 1:
-            problem = f"array {name} is in Fortran order, which is not supported"
-            fix = "convert the array with numpy.ascontiguousarray before saving"
-            raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=where, fix=fix)
-        yield stream, shape, dtype

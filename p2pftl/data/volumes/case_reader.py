@@ -84,7 +84,7 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
     mask_files = {
         path: kind.name
         for path, kind in masks.items()
-        if kind.name in MASK_KINDS and path != volumes[0].nifti
+        if kind.name in MASK_KINDS and path != volumes[0].file
     }
     if not mask_files:
         raise DataError(

@@ -79,8 +79,8 @@ def write_masks(
     """
     reasons = []
     segmentation = b""
-    if volume.nifti:
-        image = _make_nifti_like_file(mask, volume.nifti)
+    if volume.file:
+        image = _make_nifti_like_file(mask, volume.file)
     else:
         segmentation = encode_segmentation(
             mask, geometry, volume, structures, DerivedObjectIdentity()

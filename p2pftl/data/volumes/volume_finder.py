@@ -133,7 +133,7 @@ class VolumeFinder(FolderReader):
         series = {tuple((s.file.path, s.header.frame) for s in own): own for own in chosen}
         self._series.update(series.items())
         return [
-            *(VolumeFiles(where, nifti=path) for path in niftis),
+            *(VolumeFiles(where, file=path) for path in niftis),
             *(VolumeFiles(where, slices=places) for places in series),
         ]
 

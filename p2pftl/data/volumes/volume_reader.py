@@ -41,7 +41,7 @@ class VolumeFiles:
     This object is sent to the twins, so it holds no header values.
 
     Attributes:
-        nifti: path of the NIfTI file, or None for a DICOM series
+        file: path of the NIfTI file, or None for a DICOM series
         slices: file and frame of each DICOM slice, in order of position
         channel: index of the volume in a 4-D NIfTI file, or None for a single volume
         masks: format of each mask file: "NIfTI", "RTSTRUCT" or "SEG"
@@ -50,7 +50,7 @@ class VolumeFiles:
     """
 
     where: str
-    nifti: Path | None = field(default=None, repr=False)
+    file: Path | None = field(default=None, repr=False)
     slices: tuple[tuple[Path, int], ...] = field(default=(), repr=False)
     channel: int | None = None
     masks: Mapping[Path, str] = field(default_factory=dict, repr=False)
@@ -59,7 +59,7 @@ class VolumeFiles:
 
     @property
     def paths(self) -> list[Path]:
-        return [self.nifti] if self.nifti else [*dict.fromkeys(path for path, _ in self.slices)]
+        return [self.file] if self.file else [*dict.fromkeys(path for path, _ in self.slices)]
 
     def read_first_header(self) -> SliceHeader:
         """Read the header of the first slice of a series."""
@@ -119,8 +119,8 @@ def read_volume(files: VolumeFiles) -> tuple[Array, VolumeMetadata]:
     """
     reasons: list[SkipReason] = []
     slice_reasons: list[SkipReason] = []
-    if files.nifti:
-        voxels, affine, reasons = read_nifti(files.nifti, files.where, files.channel)
+    if files.file:
+        voxels, affine, reasons = read_nifti(files.file, files.where, files.channel)
         geometry = Geometry.from_affine(affine, voxels.shape)
         hu, changes = _convert_to_hu(voxels, files.where)
         reasons += changes
@@ -152,7 +152,7 @@ def describe_volume_scan(files: VolumeFiles, facts: VolumeMetadata) -> StoredSca
     Raises:
         ScenarioError: E336 if the voxels are not CT numbers
     """
-    if facts.scale == OTHER and files.nifti:
+    if facts.scale == OTHER and files.file:
         problem = "volumes whose values are not CT numbers cannot be rescanned"
         raise ScenarioError(codes.NEEDS_HU_AND_SPACING, problem, fix="give the CT in HU")
     steps = np.linalg.norm(facts.geometry.affine[:3, :3], axis=0).tolist()

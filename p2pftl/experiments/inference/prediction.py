@@ -29,9 +29,9 @@ from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import describe_file_by_position
 from p2pftl.data.findings import SkipReason, WarningCollector, summarize_skip_reasons
+from p2pftl.data.image_file import FORMATS, PictureDecoder
 from p2pftl.data.slice_geometry import compute_letterbox_placement
 from p2pftl.data.sources.domains import convert_to_8_bit
-from p2pftl.data.sources.image_file import FORMATS, PictureDecoder
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import BoxDecoder
 from p2pftl.data.stored_scan import Rescanner
@@ -553,15 +553,15 @@ def _read_volume_inputs(
     for volume, hu, geometry in _read_volumes(path, images, notes, rescan):
         box = decoder.crop_around_patient(hu, geometry)[None]
         origin = InputOrigin(
-            _name_volume(volume), header=None if volume.nifti else volume.read_first_header()
+            _name_volume(volume), header=None if volume.file else volume.read_first_header()
         )
         yield [origin], Cohort(box, np.zeros(1, np.int64), "HU", window)
 
 
 def _name_volume(volume: VolumeFiles) -> Row:
     """Return the columns that identify a volume: its first file and any DICOM UIDs."""
-    if volume.nifti:
-        return {"file": str(volume.nifti)}
+    if volume.file:
+        return {"file": str(volume.file)}
     header = volume.read_first_header()
     return {"file": str(volume.paths[0]), "study": header.study, "series": header.series}
 
@@ -586,10 +586,10 @@ def _read_volumes(
     niftis = [file for file, kind in kinds.items() if kind.name == NIFTI]
     if not found:  # no file name identifies a volume, so treat every NIfTI file as one
         found = [VolumeFiles(str(path), file) for file in niftis]
-    elif others := len(niftis) - sum(volume.nifti is not None for volume in found):
+    elif others := len(niftis) - sum(volume.file is not None for volume in found):
         finder.notes.reasons["files"] += [_MASK] * others
     for volume in track_items("predicting volumes", found):
-        if volume.nifti and is_non_ct_channel(volume.nifti, images.get("channel")):
+        if volume.file and is_non_ct_channel(volume.file, images.get("channel")):
             finder.notes.reasons["files"].append(_OTHER_CHANNEL)
             continue
         try:

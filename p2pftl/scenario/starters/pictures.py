@@ -22,7 +22,7 @@ from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.cohort import Sample
 from p2pftl.data.files import is_text_file, natural_sort_key
 from p2pftl.data.findings import SkipReason, WarningCollector
-from p2pftl.data.sources.image_file import ImageMetadata, PictureDecoder
+from p2pftl.data.image_file import ImageMetadata, PictureDecoder
 from p2pftl.data.sources.layouts.boxes import list_unannotated, read_box_annotations
 from p2pftl.data.sources.layouts.class_folders import FolderLevels
 from p2pftl.data.sources.layouts.image_folder import (

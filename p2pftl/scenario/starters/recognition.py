@@ -26,8 +26,8 @@ from p2pftl.data.dicom.patient_ids import identify_patients
 from p2pftl.data.dicom.voc_files import read_voc_slice_annotations
 from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import WarningCollector
+from p2pftl.data.image_file import FORMATS
 from p2pftl.data.manifest import read_manifest
-from p2pftl.data.sources.image_file import FORMATS
 from p2pftl.data.sources.layouts.class_folders import MAX_CLASSES, read_class_folders
 from p2pftl.data.sources.layouts.image_folder import (
     ImageFolder,

@@ -15,8 +15,8 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.files import natural_sort_key
+from p2pftl.data.image_file import PictureDecoder
 from p2pftl.data.manifest import read_manifest
-from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import Images
 from tests.support.data.image_folders import catch_image_error, folder, levels, table
 from tests.support.data.wording import has_parts, list_counts

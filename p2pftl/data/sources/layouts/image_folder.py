@@ -14,8 +14,8 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import open_file
 from p2pftl.data.findings import SkipReason
+from p2pftl.data.image_file import FILE_CAP, FORMATS
 from p2pftl.data.manifest import list_table_paths
-from p2pftl.data.sources.image_file import FILE_CAP, FORMATS
 from p2pftl.data.sources.layouts.masks import find_masks
 from p2pftl.data.sources.layouts.names import (
     list_distinctive_words,

@@ -14,7 +14,7 @@ from PIL import Image
 
 from p2pftl.data.archives import open_file
 from p2pftl.data.class_names import simplify_spelling
-from p2pftl.data.sources.image_file import FILE_CAP, FORMATS, PIXEL_CAP
+from p2pftl.data.image_file import FILE_CAP, FORMATS, PIXEL_CAP
 from p2pftl.data.sources.layouts.names import (
     MASK_WORD,
     find_matching_word,

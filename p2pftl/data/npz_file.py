@@ -1,0 +1,67 @@
+"""Read the arrays of an untrusted .npz file, without ever loading a pickle."""
+
+from __future__ import annotations
+
+import math
+import zipfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO
+
+import numpy as np
+from numpy.lib import format as npy
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, P2pftlError
+from p2pftl.data.archives import open_file
+
+MEMBER_CAP = 16 * 2**30  # bytes of one array; rows are streamed, never held together
+COUNT_CAP = 5_000_000  # images in one array
+_AGAIN = "download or copy the archive again"
+
+
+@contextmanager
+def open_npz(path: Path, where: str) -> Iterator[zipfile.ZipFile]:
+    """Open an .npz file.
+
+    Raises:
+        DataError: E301, E307, E308; E330 if it is damaged, also while it is read
+    """
+    try:
+        with open_file(path, where, 4 * MEMBER_CAP) as file, zipfile.ZipFile(file) as archive:
+            yield archive
+            return
+    except P2pftlError:
+        raise
+    except Exception:  # each compression method raises different exception types
+        problem = "the file is not an .npz archive, or is damaged"
+    raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=_AGAIN)
+
+
+@contextmanager
+def open_array(
+    archive: zipfile.ZipFile, name: str, where: str
+) -> Iterator[tuple[IO[bytes], tuple[int, ...], np.dtype[np.generic]]]:
+    """Open an array, check its header, and yield (stream of its bytes, shape, dtype)."""
+    member = archive.getinfo(f"{name}.npy")
+    # Reject zip bombs: an array above 64 MB may be compressed at most 500 times.
+    if member.file_size > min(MEMBER_CAP, max(2**26, 500 * member.compress_size)):
+        problem = (
+            f"array {name} decompresses to {member.file_size >> 20} MB, which is not plausible"
+        )
+        raise DataError(codes.UNREADABLE_IMAGE, problem, where=where)
+    with archive.open(member) as stream:
+        readers = {(1, 0): npy.read_array_header_1_0, (2, 0): npy.read_array_header_2_0}
+        shape, is_fortran, dtype = readers[npy.read_magic(stream)](stream)
+        if dtype.hasobject:
+            problem = f"array {name} holds Python objects, which are never loaded"
+            raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix="store numbers")
+        if stream.tell() + math.prod(shape) * dtype.itemsize > member.file_size:
+            problem = f"array {name} is truncated"
+            raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=_AGAIN)
+        if is_fortran and len(shape) > 1:
+            problem = f"array {name} is in Fortran order, which is not supported"
+            fix = "convert the array with numpy.ascontiguousarray before saving"
+            raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=where, fix=fix)
+        yield stream, shape, dtype
