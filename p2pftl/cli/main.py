@@ -336,7 +336,7 @@ def new(
         Path | None,
         option(
             metavar="PATH",
-            help="The table, COCO file or folder of box files to use, if there are several.",
+            help="The table, COCO file or folder of boxes or masks to use, if there are several.",
         ),
     ] = None,
     folders: Annotated[

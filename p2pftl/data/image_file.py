@@ -166,24 +166,22 @@ class _StoredImage(NamedTuple):
 
 def _decode_image(path: Path, where: str, *, keep_rgb: bool) -> _StoredImage:
     """Read the pixels of an image file, and reject a damaged or blank image."""
-    stored = None
-    with _open_image(path, where) as image, suppress(Exception):
-        stored = _read_upright_pixels(image, keep_rgb=keep_rgb)
-    if stored is None:
-        fix = "export the image again, or set broken: skip"
-        problem = "the image file is damaged or truncated"
-        raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
+    with open_image(path, where) as image:
+        _check_image(image, where)
+        stored = read_upright_pixels(image, keep_rgb=keep_rgb)
     if not np.ptp(stored.values, axis=(-2, -1)).any():
-        raise NotASliceError(
-            codes.CONSTANT_IMAGE,
-            "every pixel has the same value",
-            where=where,
-            fix="remove the file",
-        )
+        raise make_blank_image_error(where)
     return stored
 
 
-def _read_upright_pixels(image: Image.Image, *, keep_rgb: bool) -> _StoredImage:
+def make_blank_image_error(where: str) -> NotASliceError:
+    """Build the error E332 for a picture without any content."""
+    problem = "every pixel has the same value, so the image is blank"
+    return NotASliceError(codes.CONSTANT_IMAGE, problem, where=where, fix="remove the file")
+
+
+def read_upright_pixels(image: Image.Image, *, keep_rgb: bool) -> _StoredImage:
+    """Decode an open image, turned as its EXIF tag says."""
     orientation = _ORIENTATION_BY_EXIF_VALUE.get(
         image.getexif().get(_EXIF_ORIENTATION, 1), SliceOrientation()
     )
@@ -212,18 +210,26 @@ def _blend_with_black(image: Image.Image) -> Image.Image:
 
 
 @contextmanager
-def _open_image(path: Path, where: str) -> Iterator[Image.Image]:
-    """Open an image and validate its format, size and mode, without decoding the pixels.
+def open_image(path: Path, where: str) -> Iterator[Image.Image]:
+    """Open an image without decoding the pixels. Pillow's warnings are off inside the context.
 
-    Pillow's warnings are off inside the context.
+    Raises:
+        DataError: E301, E307, E308, E315; E330 if the file is damaged, also while it is read
     """
     with (
         open_file(path, where, FILE_CAP) as file,
         warnings.catch_warnings(action="ignore"),
         _identify_image(file, where) as image,
     ):
-        _check_image(image, where)
-        yield image
+        try:
+            yield image
+            return
+        except DataError:
+            raise
+        except Exception:  # each decoder raises different exception types
+            problem = "the image file is damaged or truncated"
+    fix = "export the image again, or set broken: skip"
+    raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
 
 
 def _identify_image(file: BinaryIO, where: str) -> Image.Image:

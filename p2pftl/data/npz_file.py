@@ -21,6 +21,26 @@ COUNT_CAP = 5_000_000  # images in one array
 _AGAIN = "download or copy the archive again"
 
 
+def is_npz(path: Path) -> bool:
+    """Return whether a file name ends in .npz."""
+    return path.suffix.lower() == ".npz"
+
+
+def read_array_shapes(path: Path, where: str) -> dict[str, tuple[int, ...]]:
+    """Return the shape of each array of an .npz file, or raise the errors of `open_npz`."""
+    shapes = {}
+    with open_npz(path, where) as archive:
+        for name in (name for name in archive.namelist() if name.endswith(".npy")):
+            with archive.open(name) as stream:
+                shapes[name.removesuffix(".npy")] = _read_header(stream)[0]
+    return shapes
+
+
+def _read_header(stream: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[np.generic]]:
+    readers = {(1, 0): npy.read_array_header_1_0, (2, 0): npy.read_array_header_2_0}
+    return readers[npy.read_magic(stream)](stream)
+
+
 @contextmanager
 def open_npz(path: Path, where: str) -> Iterator[zipfile.ZipFile]:
     """Open an .npz file.
@@ -52,8 +72,7 @@ def open_array(
         )
         raise DataError(codes.UNREADABLE_IMAGE, problem, where=where)
     with archive.open(member) as stream:
-        readers = {(1, 0): npy.read_array_header_1_0, (2, 0): npy.read_array_header_2_0}
-        shape, is_fortran, dtype = readers[npy.read_magic(stream)](stream)
+        shape, is_fortran, dtype = _read_header(stream)
         if dtype.hasobject:
             problem = f"array {name} holds Python objects, which are never loaded"
             raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix="store numbers")

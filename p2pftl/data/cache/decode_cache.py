@@ -49,7 +49,7 @@ BATCH_SECONDS = 0.1  # target duration of one batch in a worker process
 MEMORY_CAP = 2**20  # bytes; `allocate_array` memory-maps larger arrays
 ABANDONED_SECONDS = 3600  # an older unfinished entry is assumed to come from a killed process
 FAULT_LIST = "faults.csv"
-_LIBRARIES = ("highdicom", "nibabel", "numpy", "pillow", "pydicom", "scipy")
+_LIBRARIES = ("highdicom", "nibabel", "numpy", "pillow", "pydicom", "scipy", "SimpleITK")
 
 
 class DecodableItem(Protocol):

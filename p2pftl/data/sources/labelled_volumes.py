@@ -35,7 +35,7 @@ from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.tables import Table, read_table
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_foreground_box, resample_image
-from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
+from p2pftl.data.volumes.volume_finder import VOLUME_FILE, VolumeFinder
 from p2pftl.data.volumes.volume_reader import (
     VolumeDecoder,
     VolumeFiles,
@@ -48,7 +48,7 @@ _RowVolume = tuple[ManifestRow, int, VolumeFiles]
 """A manifest row, and the number and files of one of its volumes."""
 
 AIR_HU = -500.0  # darker voxels are ignored when locating the patient
-_OTHER_NIFTI = SkipReason(
+_OTHER_FILE = SkipReason(
     codes.NOT_A_CT_SLICE, "left out: NIfTI masks, or files not called ct, image or volume"
 )
 
@@ -229,8 +229,10 @@ def _find_row_volumes(row: ManifestRow, finder: VolumeFinder) -> list[VolumeFile
     """
     kinds = finder.identify_files(row.file, row.where)
     volumes = finder.find_volumes(kinds, row.file, row.where)
-    niftis = {path for path, kind in kinds.items() if kind.name == NIFTI}
-    finder.notes.reasons["files"] += [_OTHER_NIFTI] * len(niftis - {own.file for own in volumes})
+    volume_files = {path for path, kind in kinds.items() if kind.name == VOLUME_FILE}
+    finder.notes.reasons["files"] += [_OTHER_FILE] * len(
+        volume_files - {own.file for own in volumes}
+    )
     if not volumes and finder.broken == "refuse" and all(k.name != "CT" for k in kinds.values()):
         raise DataError(
             codes.INVALID_VOLUME,

@@ -114,7 +114,7 @@ def measure_histograms(
     if not isinstance(cohort, Cohort | VolumeCohort):
         return np.zeros((0, BINS))
     images = iter(cohort.pixels if isinstance(cohort, Cohort) else cohort.volumes)
-    limits = RANGES[cohort.unit if isinstance(cohort, Cohort) else "HU"]
+    limits = RANGES[cohort.unit]
     shares = np.zeros((len(chosen), BINS))
     for row, own in zip(shares, chosen, strict=True):
         for _, image in zip(own, images, strict=False):

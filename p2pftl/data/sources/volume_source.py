@@ -146,11 +146,11 @@ def build_volume_listing(
         items[k].names = (f"DICOM {remove_institution_suffix(link)}", *items[k].names)
         items[k].lacks_patient_id = is_placeholder_id(unnamed[k].patient)
     finder.notes.findings += summarize_skip_reasons(guesses, len(items), "volumes")
-    finder.notes.totals["volumes"] = finder.volume_count
+    finder.notes.totals[finder.unit] = finder.volume_count
     return Listing(
         items,
         finder.notes,
-        "volumes",
+        finder.unit,
         source.data_path or "data",
         names_patients=are_named,
         dicom_ids={header.patient for header in headers.values()},

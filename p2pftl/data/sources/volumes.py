@@ -1,4 +1,4 @@
-"""CT volumes and masks in NIfTI and DICOM files (data source `volumes`)."""
+"""CT volumes or pictures with segmentation masks (data source `volumes`)."""
 
 from __future__ import annotations
 
@@ -14,13 +14,18 @@ import numpy as np
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.archives import is_folder, list_files_and_zip_members
 from p2pftl.data.class_names import check_for_renamed_classes
 from p2pftl.data.cohort import Catalogue, Sample, Window
+from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.manifest import ManifestRow
+from p2pftl.data.npz_file import is_npz
 from p2pftl.data.patients import name_patient_by_path
 from p2pftl.data.sources import by_patient
-from p2pftl.data.sources.listing import ListedItem, Listing
+from p2pftl.data.sources.layouts.image_folder import is_image, normalise_path
+from p2pftl.data.sources.layouts.picture_cases import list_picture_cases
+from p2pftl.data.sources.listing import ListedItem, Listing, explain_missing_patients
 from p2pftl.data.sources.volume_source import (
     Spacing,
     VolumeSample,
@@ -29,13 +34,20 @@ from p2pftl.data.sources.volume_source import (
     object_to_mixed_folders,
 )
 from p2pftl.data.volumes.accounts import VoxelOutcome, explain_mask_changes, format_counts
-from p2pftl.data.volumes.case_reader import CaseDecoder, CaseMetadata, find_case_files
+from p2pftl.data.volumes.case_reader import (
+    CaseDecoder,
+    CaseMetadata,
+    find_case_files,
+    find_picture_files,
+)
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, SiteKind, list_cases
 from p2pftl.data.volumes.cohort import Nesting, VolumeCohort
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles, VolumeMetadata
 
 MAX_STRUCTURES = 255
+CT_WINDOW = (40.0, 400.0)
+GREY_WINDOW = (127.5, 255.0)
 # A structure is nested if this fraction of it is inside another. Contours stick out a little.
 NESTED_SHARE = 0.9
 
@@ -76,7 +88,7 @@ class _CaseSample(VolumeSample):
 
 @dataclass(frozen=True)
 class Volumes(VolumeSource):
-    """CT volumes with segmentation masks, in NIfTI or DICOM files.
+    """CT volumes (NIfTI, MHA, NRRD or DICOM) or pictures, with segmentation masks.
 
     All volumes are resampled to a common orientation and spacing. Borders that are black under the
     window are cropped. A structure that is missing from a mask counts as not contoured: it is
@@ -97,8 +109,14 @@ class Volumes(VolumeSource):
             null finds them in the masks, or assumes none with `privacy`.
         automatic_masks: whether to also train on regions that an RTSTRUCT or SEG marks as
             AUTOMATIC. They are used only for structures that no person has drawn in that volume.
-        spacing: voxel spacing in mm after resampling, as (slices, rows, columns)
-        window: intensity window as (centre, width) in HU
+        pictures: whether the data are pictures (PNG, TIFF, JPEG or .npz), which have grey values
+            and pixels instead of HU and mm. `path` can then be an .npz file, or a folder in which
+            masks are named like their pictures. A label can be a colour such as "#ff0000". Pictures
+            are not cropped, and a label that their mask lacks is absent.
+        spacing: voxel spacing after resampling, as (slices, rows, columns). null means 3 mm, or
+            1 pixel for pictures, which [1, 2, 2] halves.
+        window: intensity window as (centre, width). null means [40, 400] HU, or the grey values
+            from 0 to 255 for pictures.
         site_by: whether TotalSegmentator cases are grouped into sites by institute, or by scanner
             manufacturer and model
         sites: the sites whose cases are used, for a table or TotalSegmentator. If empty, all sites
@@ -109,14 +127,32 @@ class Volumes(VolumeSource):
     manifest: str | None = None
     structures: dict[str, str] = field(default_factory=dict)
     complete: tuple[str, ...] = ()
-    spacing: tuple[Spacing, Spacing, Spacing] = (3.0, 3.0, 3.0)
-    window: Window = (40.0, 400.0)
+    spacing: tuple[Spacing, Spacing, Spacing] | None = None
+    window: Window | None = None
     site_by: SiteKind = "institute"
     sites: tuple[str, ...] = ()
     automatic_masks: bool = False
     nested: dict[str, tuple[str, ...]] | None = None
+    pictures: bool = False
     has_masks: ClassVar[bool] = True
     classes_key: ClassVar[str] = "structures"
+
+    def __post_init__(self) -> None:
+        """Fill in the defaults, so that a saved scenario and a consent form show them."""
+        object.__setattr__(self, "spacing", self._spacing)
+        object.__setattr__(self, "window", self._window)
+
+    @property
+    def _spacing(self) -> tuple[float, float, float]:
+        return self.spacing or ((1.0, 1.0, 1.0) if self.pictures else (3.0, 3.0, 3.0))
+
+    @property
+    def _window(self) -> Window:
+        return self.window or (GREY_WINDOW if self.pictures else CT_WINDOW)
+
+    @property
+    def is_grey(self) -> bool:  # type: ignore[override]
+        return self.pictures
 
     @property
     def data_path(self) -> str | None:
@@ -133,9 +169,17 @@ class Volumes(VolumeSource):
         Raises:
             DataError: E3xx
         """
-        finder = self._make_finder()
-        listing = self._list_cases(finder.notes)
-        return self._list_volumes(listing, range(len(listing.cases)), finder)
+        finder = self._make_reader(VolumeFinder) if self.pictures else self._make_finder()
+        try:
+            listing = self._list_cases(finder.notes)
+            return self._list_volumes(listing, range(len(listing.cases)), finder)
+        except DataError:
+            if self.pictures or not _holds_only_pictures(self.path):
+                raise
+        problem = "the data are pictures, not CT volumes"
+        raise DataError(
+            codes.DATA_NOT_FOUND, problem, where=self.path, fix="set data.pictures: true"
+        )
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the volumes, with the nesting of the structures, which training does not use."""
@@ -147,10 +191,17 @@ class Volumes(VolumeSource):
     def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
         """Divide the cases by their column `patient`, PatientID or path."""
         # A faulty line is an error here, because a repeated line would displace another patient's.
-        listing = list_cases(self.path, self.manifest, self.site_by).select_sites(self.sites)
+        listing = self._list_cases(None)
+        if listing.guess:
+            problem = f"{listing.guess}, but differential privacy must not rely on a guess"
+            fix = "list the pictures in a table with the columns image,mask,patient,split"
+            raise DataError(codes.PRIVACY_LEAK, problem, where="data", fix=fix)
         indices = defaultdict(list)
         for index, case in enumerate(listing.cases):
-            key = case.patient if listing.names_patients else self._find_patient_key(case.image)
+            if listing.names_patients or case.row:
+                key = case.patient
+            else:
+                key = str(case.image) if self.pictures else self._find_patient_key(case.image)
             indices[key].append(index)
         readers = {
             key: partial(
@@ -178,13 +229,16 @@ class Volumes(VolumeSource):
         """List the volumes of some cases, whose positions in the data set are `indices`."""
         patterns = self._choose_patterns(listing)
         decoder = CaseDecoder(
-            patterns, listing.labels, self.spacing, self.window, self.automatic_masks
+            patterns, listing.labels, self._spacing, self._window, self.automatic_masks
         )
+        finder.unit = "images" if self.pictures else "volumes"
         finder.notes.findings += listing.findings
         cases = self._index_cases(listing, decoder, finder)
         cases = [replace(own, index=indices[own.index]) for own in cases]
-        finder.notes.findings += explain_mask_changes([own.facts.account for own in cases])
-        finder.notes.findings += _explain_missing_structures(cases, tuple(patterns))
+        finder.notes.findings += explain_mask_changes(
+            [own.facts.account for own in cases], finder.unit
+        )
+        finder.notes.findings += _explain_missing_structures(cases, tuple(patterns), finder.unit)
         are_named = listing.names_patients
         volumes = [own.files for own in cases]
         nested = self._choose_nesting(cases, tuple(patterns), finder.notes)
@@ -195,6 +249,12 @@ class Volumes(VolumeSource):
         make_sample = partial(_CaseSample, decoder=decoder, nested={})
         items = [self._make_item(own, make_sample, are_named) for own in cases]
         found = build_volume_listing(items, volumes, finder, are_named, self)
+        if self.pictures:
+            self._check_grey_range(cases)
+            found = replace(found, input_facts={}, group="patient" if are_named else "image")
+        if found.group == "image":
+            advice = "name the patients in a table image,mask,patient, or an array train_patients"
+            finder.notes.findings.append(explain_missing_patients(advice))
         facts = {"nested": nested or None, "channel": listing.channel}
         known = {key: value for key, value in facts.items() if value is not None}
         return replace(
@@ -203,6 +263,16 @@ class Volumes(VolumeSource):
             sites=[own.case.site for own in cases],
             input_facts={**found.input_facts, **known},
         )
+
+    def _check_grey_range(self, cases: Sequence[_ListedCase]) -> None:
+        """Raise E330 if the default window would clip pictures of more than 8 bits."""
+        ranges = np.array([own.facts.volume.grey_range for own in cases])
+        low = ranges.min()
+        high = ranges.max()
+        if self.window == GREY_WINDOW and (low < 0 or high > 255):
+            problem = f"the pictures have values from {low} to {high}, beyond 8 bits"
+            fix = f"set data.window: [{(low + high) / 2:.0f}, {high - low}] to keep all values"
+            raise DataError(codes.UNREADABLE_IMAGE, problem, where=self.path, fix=fix)
 
     def _choose_nesting(
         self, cases: Sequence[_ListedCase], names: Sequence[str], notes: WarningCollector
@@ -235,9 +305,9 @@ class Volumes(VolumeSource):
                 self.structures or self._choose_patterns(self._list_cases(WarningCollector()))
             )
             return VolumeCohort(
-                [], [], np.ones((0, len(names)), bool), self.spacing, self.window, names
+                [], [], np.ones((0, len(names)), bool), self._spacing, self._window, names
             )
-        decoder = replace(cases[0].decoder, spacing=self.spacing, window=self.window)
+        decoder = replace(cases[0].decoder, spacing=self._spacing, window=self._window)
         volumes = []
         masks = []
         originals = []
@@ -248,7 +318,15 @@ class Volumes(VolumeSource):
         names = tuple(decoder.patterns)
         contoured = np.array([np.isin(names, own.contoured) for own in cases])
         return VolumeCohort(
-            volumes, masks, contoured, self.spacing, self.window, names, originals, cases[0].nested
+            volumes,
+            masks,
+            contoured,
+            self._spacing,
+            self._window,
+            names,
+            originals,
+            cases[0].nested,
+            unit="grey" if self.pictures else "HU",
         )
 
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
@@ -268,6 +346,8 @@ class Volumes(VolumeSource):
         case = own.case
         checksum = own.facts.checksum
         make_sample = partial(make_sample, files=own.files, checksum=checksum)
+        name = case.patient if is_named else name_patient_by_path(case.image, self.path)
+        thickness = float(np.median(own.facts.volume.geometry.thicknesses))
         return ListedItem(
             case.image,
             own.index,
@@ -275,16 +355,18 @@ class Volumes(VolumeSource):
             own.facts.volume.fingerprints,
             content=checksum + repr(own.contoured).encode(),
             patient=case.patient,
-            names=(case.patient if is_named else name_patient_by_path(case.image, self.path),),
+            names=(name,) if is_named or not case.row else (),  # rows can be renumbered
             row=ManifestRow(case.where, case.image, "", split=case.split, scanner=case.site),
             make_sample=partial(
                 make_sample, contoured=own.contoured, present=own.present_structures
             ),
-            slice_mm=float(np.median(own.facts.volume.geometry.thicknesses)),
+            slice_mm=0.0 if self.pictures else thickness,
             signature=own.facts.volume.signature,
         )
 
-    def _list_cases(self, notes: WarningCollector) -> CaseList:
+    def _list_cases(self, notes: WarningCollector | None) -> CaseList:
+        if self.pictures:
+            return list_picture_cases(self.path, self.manifest, notes).select_sites(self.sites)
         return list_cases(self.path, self.manifest, self.site_by, notes).select_sites(self.sites)
 
     def _index_cases(
@@ -295,13 +377,15 @@ class Volumes(VolumeSource):
         Raises:
             DataError: E3xx
         """
-        finder.index_files((path, c.where) for c in listing.cases for path in (c.image, *c.masks))
-        finder.notes.totals["cases"] = len(listing.cases)
+        find_files = find_picture_files if self.pictures else find_case_files
+        if not self.pictures:
+            finder.index_files((p, c.where) for c in listing.cases for p in (c.image, *c.masks))
+        finder.notes.totals["cases"] = len(listing.cases) + len(finder.notes.reasons["cases"])
         found = []
         for index, case in enumerate(listing.cases):
             with finder.notes.skip_on_error("cases", file=case.image):
                 _check_names(case, tuple(decoder.patterns))
-                if files := find_case_files(case, finder):
+                if files := find_files(case, finder):
                     found.append((index, case, files))
         volumes = [files for _, _, files in found]
         decoded = finder.cache.decode_and_index(decoder, volumes)
@@ -322,12 +406,13 @@ class Volumes(VolumeSource):
             make_error = _make_automatic_error if automatic else _make_no_structure_error
             results.append(facts.volume if known else make_error(case.where))
         used = finder.check_volumes(
-            volumes, results, self.window, independent=self.independent_patients
+            volumes, results, self._window, independent=self.independent_patients
         )
         total = len(listing.cases)
+        thing = finder.unit.removesuffix("s")
         if not used:
-            raise finder.notes.make_no_usable_data_error("volume", self.path)
-        problem = "have no volume that is used"
+            raise finder.notes.make_no_usable_data_error(thing, self.path)
+        problem = f"have no {thing} that is used"
         finder.notes.add_counted_warning(
             codes.INVALID_VOLUME, problem, total - len(used), total, "cases"
         )
@@ -355,7 +440,7 @@ class Volumes(VolumeSource):
         strangers = sorted(set(nested).union(*nested.values()) - set(texts))
         if not texts:
             problem = "no structures are named, so there is nothing to segment"
-            fix = "for example structures: {liver: (?i)liver}"
+            fix = "for example structures: {liver: (?i)liver}, or {liver: '255'} for a value"
         elif len(texts) > MAX_STRUCTURES:
             problem = f"{len(texts)} structures are too many"
             fix = f"allowed: 1..{MAX_STRUCTURES}"
@@ -373,6 +458,12 @@ class Volumes(VolumeSource):
         if self.at_site:
             _check_labels(texts, listing.labels, f"{self.path}: {NNUNET_FILE}")
         return texts
+
+
+def _holds_only_pictures(path: str) -> bool:
+    root = normalise_path(path)
+    files = list_files_and_zip_members(path) if is_folder(root) else [root]
+    return {is_image(file) or is_npz(file) for file in files if not is_text_file(file)} == {True}
 
 
 def _find_complete(
@@ -426,7 +517,7 @@ def _make_automatic_error(where: str) -> DataError:
 
 
 def _explain_missing_structures(
-    cases: Sequence[_ListedCase], names: Sequence[str]
+    cases: Sequence[_ListedCase], names: Sequence[str], unit: str
 ) -> list[DataWarning]:
     """Return warnings about structures that are missing from all cases or from some cases."""
     warnings = []
@@ -444,9 +535,7 @@ def _explain_missing_structures(
             f" (if they are absent, set data.complete): {format_counts(counts)}"
         )
         volumes = sum(map(bool, lacking))
-        warnings.append(
-            DataWarning(codes.PARTIAL_CONTOURS, problem, volumes, len(cases), "volumes")
-        )
+        warnings.append(DataWarning(codes.PARTIAL_CONTOURS, problem, volumes, len(cases), unit))
     return warnings
 
 

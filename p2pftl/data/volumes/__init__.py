@@ -1,4 +1,4 @@
-"""Read and write CT volumes and segmentation masks: NIfTI, DICOM SEG and RTSTRUCT.
+"""Read and write volumes and masks: NIfTI, MHA, NRRD, pictures, DICOM SEG and RTSTRUCT.
 
 May import `data.dicom` and the shared modules of `data`.
 """

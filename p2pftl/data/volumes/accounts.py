@@ -41,6 +41,8 @@ class VoxelOutcome(StrEnum):
     REPLACED = "have masks that are replaced by a newer mask of the same name or by a manual mask"
     JOINED = "have several masks of one structure, which are joined"
     MANY_VALUES = "have several values in the file of one structure; all above 0 count"
+    SMEARED = "have masks blurred by JPEG or resizing, whose pixels get the nearest label"
+    SCALED = "have masks of another size, which are scaled to their picture"
     NO_AREA = "have contours that are left out: points, open lines, or not parallel to the slices"
     BETWEEN = "have contours between slices, which are moved to the nearest slice"
     SPARSE = "have contours that skip slices, where the structure counts as absent"
@@ -69,7 +71,7 @@ def sum_outcome_counts(accounts: Iterable[Account], outcome: VoxelOutcome) -> Co
     return total
 
 
-def explain_mask_changes(accounts: Sequence[Account]) -> list[DataWarning]:
+def explain_mask_changes(accounts: Sequence[Account], unit: str = "volumes") -> list[DataWarning]:
     """Return a warning for each kind of mask loss or change, with counts by structure."""
     in_file = sum_outcome_counts(accounts, VoxelOutcome.IN_FILE)
     warnings = []
@@ -81,7 +83,7 @@ def explain_mask_changes(accounts: Sequence[Account]) -> list[DataWarning]:
             text = ", ".join(
                 f"{name} {n:,} of {in_file[name]:,}" for name, n in counts.most_common()
             )
-        elif outcome is VoxelOutcome.UNMATCHED:  # the names come from headers, so are not shown
+        elif counts.keys() == {""}:  # whole masks, whose names come from files and are not shown
             text = f"{counts.total():,}"
         else:
             text = format_counts(
@@ -89,7 +91,7 @@ def explain_mask_changes(accounts: Sequence[Account]) -> list[DataWarning]:
             )
         volumes = sum(outcome.name in account for account in accounts)
         problem = f"{outcome}: {text}"
-        warnings.append(DataWarning(codes.MASK_CHANGED, problem, volumes, len(accounts), "volumes"))
+        warnings.append(DataWarning(codes.MASK_CHANGED, problem, volumes, len(accounts), unit))
     return warnings
 
 

@@ -24,18 +24,24 @@ from p2pftl.data.volumes.dicom_masks import (
     read_contours,
     read_segments,
 )
+from p2pftl.data.volumes.formats import LabelMap, get_stem, is_volume_file, read_label_maps
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import (
     Grid,
     choose_grid,
-    find_foreground_box,
+    pad_to_grid,
     reorient,
     resample_image,
     resample_labels,
     restore_labels,
 )
 from p2pftl.data.volumes.mask_choice import MaskSelector
-from p2pftl.data.volumes.nifti import get_stem, read_nifti_mask
+from p2pftl.data.volumes.picture_masks import (
+    fit_mask_to_picture,
+    list_written_labels,
+    read_picture_mask,
+)
+from p2pftl.data.volumes.pictures import PICTURE
 from p2pftl.data.volumes.regions import (
     Region,
     build_label_map,
@@ -45,11 +51,12 @@ from p2pftl.data.volumes.regions import (
     split_label_map,
 )
 from p2pftl.data.volumes.structures import FoundStructures
-from p2pftl.data.volumes.volume_finder import MASK_KINDS, NIFTI, VolumeFinder
+from p2pftl.data.volumes.volume_finder import MASK_KINDS, VOLUME_FILE, VolumeFinder
 from p2pftl.data.volumes.volume_reader import (
     VolumeDecoder,
     VolumeFiles,
     VolumeMetadata,
+    find_network_box,
     read_volume,
     rescan_volume,
 )
@@ -91,7 +98,7 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
             codes.MISSING_MASK,
             "the case has no mask (no segmentation was found for this CT volume)",
             where=case.where,
-            fix="add a NIfTI, RTSTRUCT or DICOM SEG file, or leave this volume out",
+            fix="add a NIfTI, MHA, NRRD, RTSTRUCT or DICOM SEG file, or leave this volume out",
         )
     return replace(
         volumes[0],
@@ -99,6 +106,24 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
         masks=mask_files,
         structures=case.structures,
         mask_places=tuple(places[path] for path in mask_files),
+    )
+
+
+def find_picture_files(case: Case, finder: VolumeFinder) -> VolumeFiles:
+    """Return the files of a case that is a picture, or raise E330 if it is a CT volume."""
+    finder.notes.totals["files"] += 1
+    if is_volume_file(case.image):
+        problem = "the file is a volume, but data.pictures is set"
+        raise DataError(codes.UNREADABLE_IMAGE, problem, where=case.where, fix="remove the key")
+    names = dict(zip(case.masks, case.mask_names, strict=True))
+    return VolumeFiles(
+        case.where,
+        case.image,
+        masks=dict.fromkeys(names, PICTURE),
+        structures=case.structures,
+        mask_places=tuple(range(len(names))),
+        mask_names=tuple(names.values()),
+        row=case.row,
     )
 
 
@@ -111,6 +136,7 @@ class CaseMetadata:
         sizes: number of voxels of each structure
         overlaps: two structure numbers (from 1) and their shared voxels, see `count_overlaps`
         checksum: hash of the voxels and positions of the volume and the masks
+        values, palette, has_separate_files: see `FoundStructures`
     """
 
     volume: VolumeMetadata
@@ -120,6 +146,9 @@ class CaseMetadata:
     overlaps: tuple[tuple[int, int, int], ...]
     account: Account
     checksum: bytes
+    values: Mapping[str, int]
+    palette: tuple[tuple[int, int], ...]
+    has_separate_files: bool
 
 
 @dataclass(frozen=True)
@@ -131,7 +160,7 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
 
     Attributes:
         patterns: regular expression for the mask names of each structure, in label order
-        labels: values in the NIfTI masks for each label name, or empty if values have no names
+        labels: values in the label maps for each label name, or empty if values have no names
         spacing: voxel spacing of the training grid in mm
         window: (centre, width) in HU. Borders that are black under this window are cropped.
         automatic_masks: whether to use automatically generated masks, see `mask_choice`
@@ -152,7 +181,7 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         geometry = volume.geometry
         found = self._read_masks(item, geometry)
         # The crop must not depend on the masks, because `predict` has no masks.
-        box = find_foreground_box(hu, self.window[0] - self.window[1] / 2)
+        box = find_network_box(hu, item, self.window)
         grid = choose_grid(geometry, box, self.spacing)
         # Keep the masks at their original resolution too, for scoring.
         arrays = {f"region {name}": region.bits for name, region in found.regions.items()}
@@ -171,7 +200,18 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         overlaps = tuple(
             count_overlaps(found.get_regions_by_structure_id()) if has_overlaps else ()
         )
-        facts = CaseMetadata(volume, grid, boxes, sizes, overlaps, account, checksum.digest())
+        facts = CaseMetadata(
+            volume,
+            grid,
+            boxes,
+            sizes,
+            overlaps,
+            account,
+            checksum.digest(),
+            found.values,
+            tuple(found.palette.items()),
+            found.has_separate_files,
+        )
         return DecodedItem(facts, arrays)
 
     def get_original_masks(
@@ -194,12 +234,14 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
     def _read_masks(self, item: VolumeFiles, geometry: Geometry) -> FoundStructures:
         """Read all mask files of a case onto the voxel grid of its volume."""
         found = FoundStructures(self.patterns, geometry.shape, item.where)
-        has_numbers = len(item.masks) == 1 or _has_numeric_patterns(found)
-        # Read NIfTI masks at once. DICOM masks are collected, then read in order of precedence.
+        has_numbers = len(item.masks) == 1 or bool(_match_numbers(found))
+        # Read label maps at once. DICOM masks are collected, then read in order of precedence.
         places = {}
         for (path, kind), place in zip(item.masks.items(), item.mask_places, strict=True):
-            if kind == NIFTI:
-                self._read_nifti(path, geometry, found, has_numbers)
+            if kind == VOLUME_FILE:
+                self._read_volume_mask(path, geometry, found, has_numbers)
+            elif kind == PICTURE:
+                self._read_picture_mask(path, item.mask_names[place], item, found)
             elif item.slices:
                 check_mask_references_series(path, item.paths[0], item.where)
                 places[path] = place
@@ -219,10 +261,10 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
             found.count_outcome(VoxelOutcome.UNCHECKED, [name], found.regions.pop(name).size)
         return found
 
-    def _read_nifti(
+    def _read_volume_mask(
         self, path: Path, geometry: Geometry, found: FoundStructures, has_numbers: bool
     ) -> None:
-        """Read the segmentation masks in a NIfTI file, and add them to `found`.
+        """Read the segmentation masks in a volume file, and add them to `found`.
 
         A file named after a structure holds only that structure. Any other file is a label map.
 
@@ -231,33 +273,65 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         """
         stem = get_stem(path)  # a numeric file name is a patient number, not a label value
         by_file = [] if self.labels or stem.isdigit() else found.match_mask_name(stem)
-        if not by_file and not has_numbers:
+        if not (by_file or has_numbers or stem.lower().endswith(".seg")):
             found.count_outcome(VoxelOutcome.UNMATCHED, [""])
             return
-        stored, affine, values, is_placed = read_nifti_mask(path, found.where)
-        voxels = reorient(stored, affine, geometry.affine, geometry.shape)
-        # Reorienting a mask by an unreliable header could mirror it.
-        if voxels is None or not (is_placed or voxels.strides == stored.strides):
-            problem = "the mask is not on the voxel grid of its volume"
-            if not is_placed:
-                problem += ", or its orientation is missing or ambiguous"
-            fix = "export the mask with the voxel grid and header of the volume"
-            raise DataError(codes.MASK_MISMATCH, problem, where=found.where, fix=fix)
+        for layer in read_label_maps(path, found.where):
+            regions = split_label_map(_place_labels(layer, geometry, found.where), layer.values)
+            self._add_regions(regions, layer.names, [] if layer.names else by_file, found)
+
+    def _read_picture_mask(
+        self, path: Path, name: str, item: VolumeFiles, found: FoundStructures
+    ) -> None:
+        """Add a mask picture to `found`: as the structure `name`, or else as a label map."""
+        by_file = found.match_mask_name(name) if name and not self.labels else []
+        declared = list_written_labels(self.patterns.values())
+        numbered = _match_numbers(found)
+        if not (by_file or numbered or self.labels):
+            found.count_outcome(VoxelOutcome.UNMATCHED, [""])
+            return
+        mask = read_picture_mask(path, item.row, item.where, () if by_file else declared)
+        labels = fit_mask_to_picture(mask.labels, found.shape, item.where)
+        found.count_outcome(VoxelOutcome.SMEARED, [""], mask.is_smeared)
+        found.count_outcome(VoxelOutcome.SCALED, [""], labels.shape != mask.labels.shape)
+        found.palette |= mask.palette
+        self._add_regions(split_label_map(labels, mask.names), mask.names, by_file, found)
+        # Most slices show only some structures, so a label that is missing is absent.
+        for structure in () if by_file else numbered:
+            found.regions.setdefault(structure, join_regions([]))
+
+    def _add_regions(
+        self,
+        regions: Mapping[int, Region],
+        names: Mapping[int, str],
+        by_file: list[str],
+        found: FoundStructures,
+    ) -> None:
+        """Add the regions of one label map to `found`.
+
+        Args:
+            names: the names that the file gives its values
+            by_file: the structures that the file is named after, which get all its regions
+        """
         parts: dict[str, list[Region]] = {name: [] for name in by_file}
-        for value, region in split_label_map(voxels, values).items():
+        for value, region in regions.items():
             if by_file:
                 structures = by_file if value > 0 else []
+            elif value in names and not self.labels:
+                structures = found.match_mask_name(names[value]) or self._match_value(value, found)
             else:
                 structures = self._match_value(value, found)
             for name in structures:
                 parts.setdefault(name, []).append(region)
+                found.values.setdefault(name, value)
             if not structures:
                 found.count_outcome(VoxelOutcome.UNLISTED, [f"value {value}"], region.size)
         found.count_outcome(
             VoxelOutcome.MANY_VALUES, [name for name in by_file if len(parts[name]) > 1]
         )
-        for name, regions in parts.items():
-            found.add_mask([name], regions)
+        for name, own in parts.items():
+            found.add_mask([name], own)
+        found.has_separate_files |= bool(by_file)
 
     def _match_value(self, value: int, found: FoundStructures) -> list[str]:
         """Return the structures that a value of a label map belongs to.
@@ -278,10 +352,29 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         )
 
 
-def _has_numeric_patterns(found: FoundStructures) -> bool:
-    """Return whether any structure's pattern matches a numeric label value."""
-    written = re.findall(r"-?\d+", " ".join(found.patterns.values()))
-    return any(found.match_mask_name(str(value)) for value in {*range(1, 256), *map(int, written)})
+def _place_labels(layer: LabelMap, geometry: Geometry, where: str) -> Array:
+    """Return a label map on the voxels of its volume, or raise E342."""
+    stored = layer.labels
+    affine = layer.affine
+    if layer.names:  # 3D Slicer crops a segmentation to its segments
+        stored, affine = pad_to_grid(stored, affine, geometry.affine, geometry.shape)
+    voxels = reorient(stored, affine, geometry.affine, geometry.shape)
+    # Reorienting a mask by an unreliable header could mirror it.
+    if voxels is None or not (layer.is_placed or voxels.strides == stored.strides):
+        problem = "the mask is not on the voxel grid of its volume"
+        if not layer.is_placed:
+            problem += ", or its orientation is missing or ambiguous"
+        fix = "export the mask with the voxel grid and header of the volume"
+        raise DataError(codes.MASK_MISMATCH, problem, where=where, fix=fix)
+    return voxels
+
+
+def _match_numbers(found: FoundStructures) -> list[str]:
+    """Return the structures whose pattern matches a label's number or colour."""
+    written = re.findall(r"#[0-9a-f]{6}|-?\d+", " ".join(found.patterns.values()))
+    labels = [*written, *map(str, range(1, 256))]
+    patterns = {name: re.compile(text) for name, text in found.patterns.items()}
+    return [name for name, pattern in patterns.items() if any(map(pattern.fullmatch, labels))]
 
 
 def _resample_structures(found: FoundStructures, geometry: Geometry, grid: Grid) -> Array:

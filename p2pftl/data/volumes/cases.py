@@ -16,9 +16,11 @@ from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.archives import find_archive
 from p2pftl.data.files import list_files, natural_sort_key
 from p2pftl.data.findings import DataWarning, WarningCollector
+from p2pftl.data.image_file import FORMATS
 from p2pftl.data.manifest import TEXT_CAP, parse_split, read_json, resolve_cell_path
 from p2pftl.data.tables import Table, read_table
-from p2pftl.data.volumes.nifti import get_stem, is_nifti
+from p2pftl.data.volumes.formats import get_stem, is_volume_file
+from p2pftl.data.volumes.pictures import ArrayRow
 
 SiteKind = Literal["institute", "scanner"]
 
@@ -32,8 +34,8 @@ UNKNOWN_SITE = "unknown"
 MIN_SITE_CASES = 4  # two to train on, one to validate on, and one to test on
 _SITE_COLUMNS = {"institute": ("institute",), "scanner": ("manufacturer", "scanner_model")}
 _CT_NAME = re.compile(r"(?i)(?<![a-z])(cb|ce|nc)?ct(a|res)?(?![a-z])")  # not SPECT or nonCT
-_STRAY = re.compile(r"(?i)thumbs\.db|desktop\.ini|.*\.(csv|json|md|txt)")
-_CHANNEL = re.compile(r"_(\d{4})(?=\.nii(\.gz)?$)")
+_STRAY = re.compile(r"(?i)thumbs\.db|desktop\.ini|.*\.(csv|json|md|txt|z?raw|raw\.gz)")
+_CHANNEL = re.compile(r"_(\d{4})(?=\.[a-z]+(\.gz)?$)")
 
 
 @dataclass(frozen=True)
@@ -41,13 +43,14 @@ class Case:
     """The paths and metadata of one CT volume and its masks.
 
     Attributes:
-        image: NIfTI file, or folder of a DICOM series
+        image: volume file, picture, or folder of a DICOM series
         mask: mask file, or folder of mask files. This can be the same folder as `image`.
         site: name of the site, "" if unknown
         split: "train", "val", "test" or ""
         structures: names of the structures to use, or empty for all structures in the masks
         channel: index of the CT in a 4-D `image`, or None if the image has a single channel
         more_masks: additional mask files or folders, the oldest first
+        mask_names, row: see `VolumeFiles`
     """
 
     where: str
@@ -59,6 +62,8 @@ class Case:
     structures: tuple[str, ...] = ()
     channel: int | None = None
     more_masks: tuple[Path, ...] = field(default=(), repr=False)
+    mask_names: tuple[str, ...] = field(default=(), repr=False)
+    row: ArrayRow | None = None
 
     @property
     def masks(self) -> tuple[Path, ...]:
@@ -76,6 +81,7 @@ class CaseList:
         structures: names of the mask files, if the data set has one file per structure
         channel: index of the CT channel, if the data set has several channels
         has_unnamed_lines: whether a table names the patients of only some cases
+        guess: what was decided by comparing the cases, which differential privacy forbids, or ""
     """
 
     cases: tuple[Case, ...]
@@ -86,6 +92,7 @@ class CaseList:
     structures: tuple[str, ...] = ()
     channel: int | None = None
     has_unnamed_lines: bool = False
+    guess: str = ""
 
     def find_small_sites(self) -> list[str]:
         """Return the sites that may have too few training cases to form a twin."""
@@ -241,7 +248,11 @@ def _list_nnunet_cases(path: str, root: Path) -> CaseList:
         if split and not (root / masks).is_dir():
             continue
         found = [file for file in list_files(root / images) if not _STRAY.fullmatch(file.name)]
-        named = {file.name for file in (root / masks).glob("*") if is_nifti(file)}
+        named = {
+            file.name
+            for file in (root / masks).glob("*")
+            if is_volume_file(file) or file.suffix.lower() in FORMATS
+        }
         # Map the name of each label map to its CT file.
         files = {}
         for file in found:

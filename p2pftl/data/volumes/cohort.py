@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -62,6 +63,8 @@ class VolumeCohort:
         window: (centre, width) in HU, for scaling to [0, 1]
         originals: masks on the original grid of each volume, or empty if `masks` are the originals
         patients: [N], patient number of each volume. A patient may have several volumes.
+        unit: "grey" for pictures, whose values and window are grey values (int32 if they need it),
+            and whose lengths are in pixels
     """
 
     volumes: Sequence[Volume]
@@ -73,6 +76,7 @@ class VolumeCohort:
     originals: Sequence[OriginalMasks] = ()
     nested: Nesting = field(default_factory=dict)
     patients: npt.NDArray[np.int64] | None = None
+    unit: Literal["HU", "grey"] = "HU"
 
     def __len__(self) -> int:
         return len(self.volumes)

@@ -53,7 +53,7 @@ class FileKind:
     """A file's type (NIfTI or a DICOM modality) and the DICOM series that it belongs to.
 
     Attributes:
-        name: "NIfTI", or the modality of a DICOM file, or "" for any other file
+        name: "volume file", or the modality of a DICOM file, or "" for any other file
         references: SeriesInstanceUIDs to which an RTSTRUCT or SEG refers
     """
 

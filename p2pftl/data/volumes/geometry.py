@@ -18,6 +18,8 @@ Shape = tuple[int, ...]
 Vector = tuple[float, ...]
 
 POSITION_TOLERANCE = 0.05  # of a voxel; headers round their positions
+INDEX_AFFINE: Affine = np.eye(4)[[2, 1, 0, 3]]
+"""The affine of axial slices with one unit per voxel, which pictures are given."""
 
 
 @dataclass(frozen=True)

@@ -123,13 +123,25 @@ def reorient(array: Array, affine: Affine, grid: Affine, shape: Shape) -> Array 
     return array.transpose(order)[tuple(slice(None, None, int(sign)) for sign in signs)]
 
 
+def pad_to_grid(array: Array, affine: Affine, grid: Affine, shape: Shape) -> tuple[Array, Affine]:
+    """Pad a cropped mask with zeros to the extent of a grid, and return it with its affine."""
+    corners = np.array([[0, 0, 0, 1], [*np.subtract(shape, 1), 1]]).T
+    indices = np.rint(np.linalg.solve(affine, grid @ corners)[:3]).astype(int)
+    widths = np.transpose([-indices.min(1), indices.max(1) + 1 - array.shape])
+    if widths.min() < 0 or sorted(widths.sum(1) + array.shape) != sorted(shape):
+        return array, affine  # not a part of the grid, as `reorient` will find
+    moved = affine.copy()
+    moved[:, 3] = affine @ [*indices.min(1), 1]
+    return np.pad(array, widths), moved
+
+
 def resample_image(hu: Array, geometry: Geometry, grid: Grid) -> Array:
     """Resample a volume to a grid by linear interpolation, filling unscanned areas with air.
 
     Returns:
-        int16 HU in the shape of the grid, memory-mapped if large
+        int16 HU (int32 if `hu` is) in the shape of the grid, memory-mapped if large
     """
-    image = allocate_array(grid.shape, np.int16)
+    image = allocate_array(grid.shape, np.int32 if hu.dtype == np.int32 else np.int16)
     source = geometry.crop(grid.crop_box)
     planes, target = _view_as_slices(image, grid, source)
     hu = hu[grid.crop_box]

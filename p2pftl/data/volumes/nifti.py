@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gzip
 import math
-import re
 from contextlib import suppress
 from itertools import product
 from pathlib import Path
@@ -21,25 +20,23 @@ from p2pftl.data.findings import SkipReason
 from p2pftl.data.volumes.geometry import Affine, Array
 
 SIDE_CAP = 4096  # voxels
-LABELS_CAP = 1000  # distinct values in a mask; more suggest an image
 RAS_TO_LPS = np.diag([-1.0, -1.0, 1.0, 1.0])  # NIfTI's axes point to the right and front
-_SUFFIX = re.compile(r"\.nii(\.gz)?$", re.IGNORECASE)
 _UNITS = {1: ("metres", 1000.0), 3: ("micrometres", 0.001)}  # by xyzt_units; all else is mm
 _FORM_TOLERANCE = 0.5  # voxels
-_LABEL_TOLERANCE = 0.05
 _FINEST_MM = 0.35  # CT pixel sizes are rarely below this in mm, and rarely above it in cm
 _TINY = SkipReason(codes.INVALID_VOLUME, "have tiny voxels and no unit of length: are they mm?")
 _NO_ORIENTATION = SkipReason(
     codes.INVALID_VOLUME,
     "have no orientation (neither qform nor sform): left, front and head are a guess",
 )
-_IDENTITY = SkipReason(
+IDENTITY_AFFINE = SkipReason(
     codes.INVALID_VOLUME, "have the identity as affine: were voxel size and orientation lost?"
 )
 _TWO_ORIENTATIONS = SkipReason(
     codes.INVALID_VOLUME,
     "have a qform and an sform that disagree on position or orientation: the sform is used",
 )
+UNRELIABLE_ORIENTATIONS = frozenset({_NO_ORIENTATION, _TWO_ORIENTATIONS})
 
 
 def require_volume_readers() -> None:
@@ -49,19 +46,6 @@ def require_volume_readers() -> None:
         DataError: E344
     """
     require_extra("volumes", "reading volumes", code=codes.VOLUMES_EXTRA_MISSING, kind=DataError)
-
-
-def is_nifti(path: Path) -> bool:
-    """Return whether a file name ends in .nii or .nii.gz.
-
-    The content is not checked, so that a damaged file is reported instead of being overlooked.
-    """
-    return bool(_SUFFIX.search(path.name))
-
-
-def get_stem(path: Path) -> str:
-    """Return the name of a NIfTI file without .nii or .nii.gz."""
-    return _SUFFIX.sub("", path.name)
 
 
 def read_nifti(
@@ -132,7 +116,7 @@ def _read_affine(header: Any) -> tuple[Affine, list[SkipReason]]:
     elif header["sform_code"] and header["qform_code"] and not _forms_agree(header):
         reasons.append(_TWO_ORIENTATIONS)
     elif np.array_equal(affine, np.eye(4)):  # typical of scripts that save a bare array
-        reasons.append(_IDENTITY)
+        reasons.append(IDENTITY_AFFINE)
     # The lowest three bits of xyzt_units hold the unit of length.
     unit, mm = _UNITS.get(int(header["xyzt_units"]) % 8, ("", 1.0))
     if unit:
@@ -149,35 +133,3 @@ def _forms_agree(header: Any) -> bool:
         moved = np.linalg.solve(header.get_sform(), header.get_qform() @ corners)
         return bool(np.abs(moved - corners).max() <= _FORM_TOLERANCE)
     return False
-
-
-def read_nifti_mask(path: Path, where: str) -> tuple[Array, Affine, list[int], bool]:
-    """Read an integer label map from a NIfTI file.
-
-    Nearly integer values are rounded, because nibabel rescales floats that are saved with an
-    integer header.
-
-    Returns:
-        The label map, its affine, its non-zero values, and whether the affine is reliable.
-
-    Raises:
-        DataError: the errors of `read_nifti`; E330 for fractional values or too many distinct
-            values
-    """
-    voxels, affine, reasons = read_nifti(path, where)
-    found = np.unique(np.concatenate([np.unique(image[image != 0]) for image in voxels]))
-    problem = ""
-    fix = "keep only masks beside the volume, or name the mask in a table"
-    if not (np.abs(found) < 2**31).all() or len(values := np.unique(np.rint(found))) > LABELS_CAP:
-        problem = "the voxel values are too many, too large or not finite"
-    elif (np.abs(found - np.rint(found)) > _LABEL_TOLERANCE).any():
-        problem = "the voxel values are not whole numbers"
-        fix = "threshold probabilities, and resample masks by nearest neighbour"
-    if problem:
-        raise DataError(
-            codes.UNREADABLE_IMAGE, f"the NIfTI file is not a mask: {problem}", where=where, fix=fix
-        )
-    dtype = np.uint8 if ((values >= 0) & (values <= 255)).all() else np.int32
-    whole = np.rint(voxels) if voxels.dtype.kind == "f" else voxels
-    is_placed = not {_NO_ORIENTATION, _TWO_ORIENTATIONS} & {*reasons}
-    return whole.astype(dtype, copy=False), affine, [int(v) for v in values if v], is_placed

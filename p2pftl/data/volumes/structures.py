@@ -22,6 +22,9 @@ class FoundStructures:
     Attributes:
         patterns: for each structure, a regular expression that must match a whole mask name
         regions: voxels of each structure. Structures that were not contoured are missing.
+        values: the lowest value that each structure has in its first label map
+        palette: the colour 0xRRGGBB of each value, if the masks have a palette
+        has_separate_files: whether structures have mask files of their own
     """
 
     patterns: Mapping[str, str]
@@ -29,6 +32,9 @@ class FoundStructures:
     where: str
     regions: dict[str, Region] = field(default_factory=dict)
     account: dict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
+    values: dict[str, int] = field(default_factory=dict)
+    palette: dict[int, int] = field(default_factory=dict)
+    has_separate_files: bool = False
 
     def match_mask_name(self, name: str) -> list[str]:
         """Return the structures whose pattern matches a mask name."""

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
@@ -20,7 +21,8 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import check_regular_file, list_files
 from p2pftl.data.findings import DataWarning, SkipReason, Unit, raise_if_error
 from p2pftl.data.volumes.dicom_series import FileKind, KindDecoder, explain_invalid_series
-from p2pftl.data.volumes.nifti import get_stem, is_nifti
+from p2pftl.data.volumes.formats import get_stem, is_volume_file
+from p2pftl.data.volumes.itk_files import list_detached_files
 from p2pftl.data.volumes.odd_slices import select_consistent_slices
 from p2pftl.data.volumes.scales import (
     check_intensity_scale,
@@ -29,8 +31,8 @@ from p2pftl.data.volumes.scales import (
 )
 from p2pftl.data.volumes.volume_reader import VolumeFiles, VolumeMetadata
 
-NIFTI = "NIfTI"
-MASK_KINDS = (NIFTI, "RTSTRUCT", "SEG")
+VOLUME_FILE = "volume file"  # NIfTI, MetaImage or NRRD
+MASK_KINDS = (VOLUME_FILE, "RTSTRUCT", "SEG")
 # File names that identify the volume in a folder that also holds its masks.
 IMAGE_NAME = re.compile(r"(?!.*(mask|seg|label))(ct|image|volume)([^a-z].*)?", re.IGNORECASE)
 _OTHER_FILE = SkipReason(codes.NOT_A_CT_SLICE, "left out: neither CT slices nor volumes nor masks")
@@ -48,9 +50,11 @@ class VolumeFinder(FolderReader):
     Attributes:
         scale: the intensity scale (see `scales.SCALES`) that all volumes should have, or "" until
             it has been inferred from the volumes
+        unit: what the warnings call the volumes
     """
 
     scale: str = ""
+    unit: Literal["volumes", "images"] = "volumes"
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -104,11 +108,14 @@ class VolumeFinder(FolderReader):
         """
         self.notes.totals["files"] += len(kinds)
         unclear = []  # unidentified files, such as a truncated slice; `read_headers` reports them
+        detached = {voxels for path in kinds for voxels in list_detached_files(path)}
         for path, kind in kinds.items():
-            if is_nifti(path) and find_archive(path):
+            if path in detached:
+                continue
+            if is_volume_file(path) and find_archive(path):
                 error = DataError(
                     codes.UNREADABLE_IMAGE,
-                    "NIfTI in a zip file is not supported",
+                    "MHA, NRRD or NIfTI in a zip file is not supported",
                     where=where,
                     fix="unpack the zip file",
                 )
@@ -125,15 +132,15 @@ class VolumeFinder(FolderReader):
         if self.broken == "skip":  # drop invalid series first, so that the filter cannot pick one
             slices = [entry for series in self._sort_series(slices, where) for entry in series]
         chosen = self._sort_series(self.choose_series(slices), where)
-        niftis = [
+        volume_files = [
             path
             for path, kind in kinds.items()
-            if kind.name == NIFTI and (path == named or IMAGE_NAME.fullmatch(get_stem(path)))
+            if kind.name == VOLUME_FILE and (path == named or IMAGE_NAME.fullmatch(get_stem(path)))
         ]
         series = {tuple((s.file.path, s.header.frame) for s in own): own for own in chosen}
         self._series.update(series.items())
         return [
-            *(VolumeFiles(where, file=path) for path in niftis),
+            *(VolumeFiles(where, file=path) for path in volume_files),
             *(VolumeFiles(where, slices=places) for places in series),
         ]
 
@@ -180,6 +187,8 @@ class VolumeFinder(FolderReader):
                 )
                 if facts.scale == trained:
                     doubts = []  # they concern the window, which is fixed in a trained model
+                if volume.is_picture:
+                    doubts = []  # grey values have no scale
                 used[k] = facts
                 self.volume_count += 1
                 for reason in (*facts.reasons, *doubts):
@@ -200,14 +209,18 @@ class VolumeFinder(FolderReader):
         """Build one warning for all volumes with the same problem, without naming any file."""
         total = self.volume_count
         first = f" (the first is number {numbers[0]})" if len(numbers) < total else ""
-        return DataWarning(reason.code, reason.text + first, len(numbers), total, "volumes")
+        return DataWarning(reason.code, reason.text + first, len(numbers), total, self.unit)
 
     def _identify(self, files: Sequence[ListedFile]) -> dict[Path, FileKind]:
         """Classify the NIfTI and DICOM files, and keep the DICOM headers for later use."""
         paths = [file.path for file in files]
-        kinds = {p: FileKind(NIFTI) for p in paths if is_nifti(p) and not find_archive(p)}
-        others = self.find_non_dicom_files([path for path in paths if not is_nifti(path)])
-        dicom = [file for file in files if not is_nifti(file.path) and file.path not in others]
+        kinds = {
+            p: FileKind(VOLUME_FILE) for p in paths if is_volume_file(p) and not find_archive(p)
+        }
+        others = self.find_non_dicom_files([path for path in paths if not is_volume_file(path)])
+        dicom = [
+            file for file in files if not is_volume_file(file.path) and file.path not in others
+        ]
         no_slices = []
         for file, headers in zip(dicom, super()._index_headers(dicom), strict=True):
             self._headers[file.path] = headers

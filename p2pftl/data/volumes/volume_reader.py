@@ -1,4 +1,4 @@
-"""Read a volume from a NIfTI file or a DICOM series, and check its values and its geometry."""
+"""Read a volume from a file or a DICOM series, and check its values and its geometry."""
 
 from __future__ import annotations
 
@@ -13,15 +13,20 @@ import numpy as np
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.data.cache.decode_cache import Facts, PixelDecoder
+from p2pftl.data.cohort import Window
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError, SkipReason
+from p2pftl.data.near_copies import compute_signature
+from p2pftl.data.patients import hash_pixels
 from p2pftl.data.slice_geometry import PADDING_HU
 from p2pftl.data.stored_scan import Rescanner, StoredScan
 from p2pftl.data.volumes.dicom_series import read_series
-from p2pftl.data.volumes.geometry import Affine, Array, Geometry
-from p2pftl.data.volumes.grid import allocate_array
-from p2pftl.data.volumes.nifti import read_nifti
+from p2pftl.data.volumes.formats import is_volume_file, read_volume_file
+from p2pftl.data.volumes.geometry import INDEX_AFFINE, Affine, Array, Geometry
+from p2pftl.data.volumes.grid import allocate_array, find_foreground_box
+from p2pftl.data.volumes.itk_files import list_detached_files
+from p2pftl.data.volumes.pictures import ArrayRow, read_picture
 from p2pftl.data.volumes.scales import OTHER, SHIFTED, guess_intensity_scale
 from p2pftl.data.volumes.signature import compute_volume_signature
 
@@ -41,12 +46,14 @@ class VolumeFiles:
     This object is sent to the twins, so it holds no header values.
 
     Attributes:
-        file: path of the NIfTI file, or None for a DICOM series
+        file: path of the volume file or picture, or None for a DICOM series
         slices: file and frame of each DICOM slice, in order of position
         channel: index of the volume in a 4-D NIfTI file, or None for a single volume
-        masks: format of each mask file: "NIfTI", "RTSTRUCT" or "SEG"
+        masks: format of each mask file: "volume file", "picture", "RTSTRUCT" or "SEG"
         structures: names of the structures to use, or empty for all
         mask_places: for each mask, the position of its file or folder in the user's list
+        mask_names: for each mask of a picture, the structure that its path names, or ""
+        row: the place of a picture in an .npz file
     """
 
     where: str
@@ -56,6 +63,13 @@ class VolumeFiles:
     masks: Mapping[Path, str] = field(default_factory=dict, repr=False)
     structures: tuple[str, ...] = ()
     mask_places: tuple[int, ...] = ()
+    mask_names: tuple[str, ...] = field(default=(), repr=False)
+    row: ArrayRow | None = None
+
+    @property
+    def is_picture(self) -> bool:
+        """Whether the volume has grey values and pixels, instead of HU and mm."""
+        return self.file is not None and not is_volume_file(self.file)
 
     @property
     def paths(self) -> list[Path]:
@@ -74,11 +88,14 @@ class VolumeDecoder(PixelDecoder[VolumeFiles, Facts]):
     task: ClassVar[str] = "volumes"
 
     def list_files(self, item: VolumeFiles) -> Sequence[Path]:
-        return [*item.paths, *item.masks]
+        files = [*item.paths, *item.masks]
+        return [*files, *(voxels for file in files for voxels in list_detached_files(file))]
 
     def describe_item(self, item: VolumeFiles) -> str:
         frames = [frame for _, frame in item.slices]
-        return repr((frames, item.channel, item.structures, item.mask_places))
+        return repr(
+            (frames, item.channel, item.structures, item.mask_places, item.mask_names, item.row)
+        )
 
 
 @dataclass(frozen=True)
@@ -87,10 +104,11 @@ class VolumeMetadata:
 
     Attributes:
         scale: the guessed intensity scale, one of `scales.SCALES`
-        fingerprints: hashes for detecting duplicates, one per DICOM slice or NIfTI file
+        fingerprints: hashes for detecting duplicates, one per DICOM slice or other file
         signature: see `compute_volume_signature`, for detecting near copies
         reasons: warnings about the whole volume
         slice_reasons: warnings about DICOM slices, with one entry per affected slice
+        grey_range: lowest and highest value of a picture, or None for a CT volume
     """
 
     geometry: Geometry
@@ -99,6 +117,7 @@ class VolumeMetadata:
     signature: bytes = field(repr=False)
     reasons: tuple[SkipReason, ...]
     slice_reasons: tuple[SkipReason, ...]
+    grey_range: tuple[int, int] | None = None
 
     @property
     def checksum(self) -> bytes:
@@ -107,7 +126,7 @@ class VolumeMetadata:
 
 
 def read_volume(files: VolumeFiles) -> tuple[Array, VolumeMetadata]:
-    """Read a volume in HU on its original voxel grid.
+    """Read a volume in HU, or a picture in grey values, on its original voxel grid.
 
     `VolumeFinder.check_volumes` reports the warnings in the returned metadata.
 
@@ -117,10 +136,12 @@ def read_volume(files: VolumeFiles) -> tuple[Array, VolumeMetadata]:
     Raises:
         DataError: E3xx; E320 for values that cannot be HU, E341 for an implausible physical size
     """
+    if files.is_picture:
+        return _read_picture_as_volume(files)
     reasons: list[SkipReason] = []
     slice_reasons: list[SkipReason] = []
     if files.file:
-        voxels, affine, reasons = read_nifti(files.file, files.where, files.channel)
+        voxels, affine, reasons = read_volume_file(files.file, files.where, files.channel)
         geometry = Geometry.from_affine(affine, voxels.shape)
         hu, changes = _convert_to_hu(voxels, files.where)
         reasons += changes
@@ -144,6 +165,22 @@ def read_volume(files: VolumeFiles) -> tuple[Array, VolumeMetadata]:
         tuple(reasons),
         tuple(slice_reasons),
     )
+
+
+def _read_picture_as_volume(files: VolumeFiles) -> tuple[Array, VolumeMetadata]:
+    grey, reasons = read_picture(files.paths[0], files.row, files.where)
+    limits = int(grey.min()), int(grey.max())
+    # A live site must recognise a picture that the source `images` has read before.
+    stored = grey.squeeze().astype(np.uint8 if limits[0] >= 0 and limits[1] <= 255 else np.int32)
+    signature = compute_signature(stored) if len(grey) == 1 else compute_volume_signature(grey)
+    geometry = Geometry.from_affine(INDEX_AFFINE, grey.shape)
+    fingerprints = (hash_pixels(stored),)
+    return grey, VolumeMetadata(geometry, OTHER, fingerprints, signature, (*reasons,), (), limits)
+
+
+def find_network_box(voxels: Array, files: VolumeFiles, window: Window) -> tuple[slice, ...]:
+    """Return the part that is segmented: a whole picture, or a CT without its black borders."""
+    return find_foreground_box(voxels, -np.inf if files.is_picture else window[0] - window[1] / 2)
 
 
 def describe_volume_scan(files: VolumeFiles, facts: VolumeMetadata) -> StoredScan:
@@ -185,7 +222,7 @@ def _find_table_axis(geometry: Geometry) -> int:
 
 
 def _convert_to_hu(voxels: Array, where: str) -> tuple[Array, list[SkipReason]]:
-    """Round the values of a NIfTI file to int16, slice by slice.
+    """Round the values of a volume file to int16, slice by slice.
 
     Raises:
         DataError: E320 if the values are normalised; E332, a NotASliceError, if all are equal

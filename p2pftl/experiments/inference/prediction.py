@@ -47,7 +47,7 @@ from p2pftl.data.volumes.grid import (
 from p2pftl.data.volumes.mask_writer import Structures, write_masks
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.scales import HU
-from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
+from p2pftl.data.volumes.volume_finder import VOLUME_FILE, VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume, rescan_volume
 from p2pftl.experiments.inference.card_checks import make_card_error
 from p2pftl.experiments.inference.covariate_table import read_covariates
@@ -583,10 +583,10 @@ def _read_volumes(
     finder = VolumeFinder("skip", images.get("assume_hu", False), scale=images.get("scale", HU))
     kinds = finder.identify_files(path, str(path))
     found = finder.find_volumes(kinds, path, str(path))
-    niftis = [file for file, kind in kinds.items() if kind.name == NIFTI]
+    volume_files = [file for file, kind in kinds.items() if kind.name == VOLUME_FILE]
     if not found:  # no file name identifies a volume, so treat every NIfTI file as one
-        found = [VolumeFiles(str(path), file) for file in niftis]
-    elif others := len(niftis) - sum(volume.file is not None for volume in found):
+        found = [VolumeFiles(str(path), file) for file in volume_files]
+    elif others := len(volume_files) - sum(volume.file is not None for volume in found):
         finder.notes.reasons["files"] += [_MASK] * others
     for volume in track_items("predicting volumes", found):
         if volume.file and is_non_ct_channel(volume.file, images.get("channel")):

@@ -168,15 +168,15 @@ def _describe_images(
     One sample is read to find the unit, window and spacing.
     """
     cohort: Cohort | VolumeCohort = source.read([sample])
-    unit = cohort.unit if isinstance(cohort, Cohort) else "HU"
+    unit = cohort.unit
     channels = plan.scenario.model.image_channels
     return {
         "unit": unit,
-        "window": cohort.window if unit == "HU" else None,
+        "window": cohort.window if unit == "HU" or source.has_masks else None,
         "size": source.size or None,
         "slices": plan.scenario.model.volume_slices or None,
         "spacing": cohort.spacing_mm if isinstance(cohort, VolumeCohort) else None,
-        "stretch": unit == "grey",
+        "stretch": unit == "grey" and not source.has_masks,
         "deep_range": None,
         **({"channels": channels} if channels > 1 else {}),
         **source.describe_preprocessing(),

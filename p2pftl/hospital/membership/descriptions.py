@@ -42,8 +42,8 @@ _ORDERING_DATA: dict[type, str] = {
     Dicom: f"{_HEADERS}; {_TABLE}, or its DICOM IDs",
     LabelledVolumes: f"NIfTI or {_HEADERS}; {_TABLE}",
     Volumes: (
-        f"NIfTI or {_HEADERS}; names of folders; a table's columns image, mask, patient, site,"
-        " split and structures; dataset.json or meta.csv"
+        f"NIfTI or {_HEADERS}; names of files, folders and arrays; a table's columns image, mask,"
+        " patient, site, split and structures; dataset.json or meta.csv"
     ),
     DicomBoxes: _HEADERS,
     CocoBoxes: f"names of files and folders; the images in your annotation files; {_TABLE}",

@@ -75,9 +75,9 @@ class LabelledSeries:
 def check_source(source: DataSource) -> None:
     """Raise E640 unless received studies can stand in for the files of this data source."""
     is_plain = isinstance(source, Dicom) and source.label in (None, "manifest") and not source.block
-    if not (is_plain or isinstance(source, LabelledVolumes | Volumes)):
+    if source.is_grey or not (is_plain or isinstance(source, LabelledVolumes | Volumes)):
         problem = "the federation's data source does not support studies received from a PACS"
-        fix = "use the source dicom (without label and block), labelled_volumes or volumes"
+        fix = "use the source dicom (without label and block), labelled_volumes or volumes of CT"
         if source.has_boxes:
             fix = "with dicom_boxes, also give the twin path and boxes to learn from"
         raise UsageError(codes.INVALID_SITE, problem, where="scanner", fix=fix)

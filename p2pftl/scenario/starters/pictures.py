@@ -56,7 +56,7 @@ class LayoutHints:
     """Hints on how to read a data folder, given by the user or taken from a trained model.
 
     Attributes:
-        labels: the table, COCO file or folder of annotation files to use
+        labels: the table, COCO file or folder of annotation files or masks to use
         folders: the meaning of the folder levels
         task: the kind of labels that is wanted, or None for any
         classes: the expected class names
@@ -64,7 +64,7 @@ class LayoutHints:
 
     labels: Path | None = None
     folders: FolderLevels | None = None
-    task: Literal["classification", "detection"] | None = None
+    task: Literal["classification", "detection", "segmentation"] | None = None
     classes: tuple[str, ...] = ()
 
     @property
@@ -78,7 +78,7 @@ class LayoutHints:
     @property
     def allows_boxes(self) -> bool:
         """Whether the folder may be read as a detection data set."""
-        return not (self.table or self.folders or self.task == "classification")
+        return not (self.table or self.folders or self.task not in (None, "detection"))
 
 
 def describe_pictures(root: Path, files: Sequence[Path], hints: LayoutHints) -> RecognisedData:
@@ -139,7 +139,7 @@ def _choose_window(sample: Sequence[ImageMetadata]) -> dict[str, object]:
     return {"window": [round((low + high) / 2), max(round(high - low), 1)]}
 
 
-def _describe_origins(origins: Sequence[Sample], has_patients: bool) -> str:
+def describe_origins(origins: Sequence[Sample], has_patients: bool) -> str:
     """Describe a data set's number of patients and the sizes of its predefined splits.
 
     The text is the end of the data set's description.
@@ -202,7 +202,7 @@ def _describe_labels(
     has_patients = any(row.patient or row.file not in folder.images for row in used)
     return RecognisedData(
         "images",
-        f"{format_count(len(used), 'image')} {layout}{_describe_origins(origins, has_patients)}",
+        f"{format_count(len(used), 'image')} {layout}{describe_origins(origins, has_patients)}",
         folder.root,
         len({one.patient for one in origins}),
         keys,
@@ -277,7 +277,7 @@ def _describe_boxes(
     )
     return RecognisedData(
         "coco_boxes",
-        found + _describe_origins(origins, has_patients),
+        found + describe_origins(origins, has_patients),
         folder.root,
         len({one.patient for one in origins}),
         {"classes": classes, "size": 32 * math.ceil(size / 32)},

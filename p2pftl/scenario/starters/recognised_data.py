@@ -32,6 +32,7 @@ class RecognisedData:
         image_side: the longest side of the sampled pictures in pixels, or 0 if unknown
         has_large_boxes: whether the findings are so large that a detector learns from whole images
         boxed_slices: the number of DICOM slices with a box
+        note: advice on another way to read the data, or ""
     """
 
     use: str
@@ -47,6 +48,7 @@ class RecognisedData:
     image_side: int = 0
     has_large_boxes: bool = False
     boxed_slices: int = 0
+    note: str = ""
 
 
 def sample_evenly(items: Sequence[Item], count: int) -> Sequence[Item]:

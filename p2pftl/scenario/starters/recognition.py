@@ -28,18 +28,22 @@ from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.image_file import FORMATS
 from p2pftl.data.manifest import read_manifest
+from p2pftl.data.npz_file import is_npz
 from p2pftl.data.sources.layouts.class_folders import MAX_CLASSES, read_class_folders
 from p2pftl.data.sources.layouts.image_folder import (
     ImageFolder,
+    is_image,
     list_folders_along_path,
+    list_image_folder,
     list_parent_folder_names,
 )
 from p2pftl.data.sources.layouts.label_tables import list_tables
+from p2pftl.data.sources.layouts.mask_pairs import pair_masks
 from p2pftl.data.sources.layouts.names import MASK_WORD, find_matching_word
+from p2pftl.data.sources.layouts.picture_cases import is_nnunet_folder
 from p2pftl.data.sources.table_patients import unify_sample_patients
 from p2pftl.data.tables import read_table
 from p2pftl.data.volumes.cases import (
-    NNUNET_FILE,
     UNKNOWN_SITE,
     Case,
     is_totalsegmentator,
@@ -47,14 +51,13 @@ from p2pftl.data.volumes.cases import (
 )
 from p2pftl.data.volumes.dicom_masks import list_structure_names
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
-from p2pftl.data.volumes.nifti import (
-    get_stem,
-    read_nifti,
-    read_nifti_mask,
-    require_volume_readers,
-)
+from p2pftl.data.volumes.formats import get_stem, is_volume_file, read_label_maps, read_volume_file
+from p2pftl.data.volumes.itk_files import is_itk_file
+from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.scales import SHIFTED, guess_intensity_scale
-from p2pftl.data.volumes.volume_finder import IMAGE_NAME, NIFTI, VolumeFinder
+from p2pftl.data.volumes.volume_finder import IMAGE_NAME, VOLUME_FILE, VolumeFinder
+from p2pftl.scenario.starters.arrays import describe_archive
+from p2pftl.scenario.starters.picture_masks import describe_picture_masks
 from p2pftl.scenario.starters.pictures import LayoutHints, describe_pictures
 from p2pftl.scenario.starters.recognised_data import (
     RecognisedData,
@@ -69,7 +72,10 @@ STRAY_SHARE = 0.1  # images up to this fraction of the main format are ignored a
 STRAY_FILES = 2  # DICOM or NIfTI files that are ignored beside another main format
 _PICTURE = "image"
 _DICOM = "DICOM file"
-_IMAGE_WORD = re.compile(r"(cts?|imgs?|images?|imaging|scans?|volumes?)(tr|ts)?|nii|gz")
+_NIFTI = "NIfTI file"
+_IMAGE_WORD = re.compile(
+    r"(cts?|imgs?|images?|imaging|scans?|volumes?)(tr|ts)?|nii|gz|mh[ad]|nrrd|nhdr"
+)
 _VOC_NAME = re.compile(r"(?i)\d+(\.\d+)+(_\d+)?\.xml")
 _OUTLINE = re.compile(r"(?i)body|external|skin|couch.*")  # would cover the organs inside
 
@@ -82,30 +88,41 @@ def recognise_data(folder: Path, hints: LayoutHints) -> RecognisedData:
             layout is ambiguous, or E3xx from a reader
     """
     root = Path(os.path.normpath(folder.expanduser()))
+    if is_npz(root):
+        return describe_archive(root, str(folder))
     # Try segmentation layouts first, because they may mix DICOM and NIfTI files.
     if is_totalsegmentator(root):
         return _describe_totalsegmentator(root)
     files = [Path(os.path.normpath(file)) for file in list_files_and_zip_members(root)]
-    if root / NNUNET_FILE in files and (root / "imagesTr").is_dir():
+    if is_nnunet_folder(root):
+        if any(map(is_image, root.glob("labelsTr/*"))):
+            return describe_picture_masks(root)
         return _describe_masks(root, "in nnU-Net's layout")
     kinds, has_dicom_masks = _sort_by_format(files)
     pictures = kinds[_PICTURE]
     slices = kinds[_DICOM]
-    niftis = kinds[f"{NIFTI} file"]
+    volume_files = kinds[_NIFTI]
     tables = [hints.table] if hints.table else list_tables(files)
-    if slices or niftis:
+    archives = [*filter(is_npz, files)]
+    if archives and not (slices or volume_files) and len(pictures) <= STRAY_FILES:
+        if len(archives) == 1:
+            return describe_archive(archives[0], str(folder))
+        return describe_picture_masks(root)
+    if slices or volume_files:
         for table in tables:
             if table.parent == root and {"image", "mask"} <= set(read_columns(table)):
                 return _describe_masks(root, "named in a table", table)
-    if niftis and _has_masks_by_patient(base := _find_common_folder(root, [*niftis, *slices])):
+    if volume_files and _has_masks_by_patient(
+        base := _find_common_folder(root, [*volume_files, *slices])
+    ):
         return _describe_masks(base, "in a folder per patient")
     # All remaining layouts have a single main file format.
     kind = _choose_format(kinds, str(folder))
     images = kinds[kind]
     if images is pictures:
-        return describe_pictures(root, files, hints)
+        return _choose_task_of_pictures(root, files, tables, hints)
     base = _find_common_folder(root, images)
-    found = format_count(len(images), kind)
+    found = format_count(len(images), VOLUME_FILE if any(map(is_itk_file, images)) else kind)
     headers = _read_headers(images) if images is slices else []
     use = "dicom" if images is slices else "labelled_volumes"
     patients = _count_patients(headers) if images is slices else len(images)
@@ -136,7 +153,7 @@ def recognise_data(folder: Path, hints: LayoutHints) -> RecognisedData:
             " Pascal VOC files"
         )
         raise DataError(codes.INVALID_LABEL, problem, where=str(hints.labels), fix=fix)
-    if images is niftis and (pairs := _pair_masks(base, niftis)):
+    if images is volume_files and (pairs := _pair_masks(base, volume_files)):
         return _describe_masks(base, "paired by their names", pairs=pairs)
     if images is slices and has_dicom_masks:
         if _has_masks_by_patient(base):
@@ -156,13 +173,13 @@ def recognise_data(folder: Path, hints: LayoutHints) -> RecognisedData:
 def _sort_by_format(files: Sequence[Path]) -> tuple[dict[str, list[Path]], bool]:
     """Group files by format, and report whether any are DICOM masks (RTSTRUCT or SEG)."""
     pictures = []
-    niftis = []
+    volume_files = []
     others = []
     for file in files:
         if file.suffix.lower() in FORMATS:
             pictures.append(file)
         elif get_stem(file) != file.name:
-            niftis.append(file)
+            volume_files.append(file)
         elif not is_text_file(file):
             others.append(file)
     # Open the first files, to cover one whole patient with masks, and a sample of the rest.
@@ -171,7 +188,7 @@ def _sort_by_format(files: Sequence[Path]) -> tuple[dict[str, list[Path]], bool]
     slices = []
     if any(modalities.values()):  # unopened files are then assumed to be DICOM too
         slices = [file for file in others if modalities.get(file, True)]
-    kinds = {_PICTURE: pictures, _DICOM: slices, f"{NIFTI} file": niftis}
+    kinds = {_PICTURE: pictures, _DICOM: slices, _NIFTI: volume_files}
     return kinds, bool({"RTSTRUCT", "SEG"} & set(modalities.values()))
 
 
@@ -207,7 +224,7 @@ def _holds_offset_values(volumes: Sequence[Path]) -> bool:
     require_volume_readers()
     for volume in sample_evenly(volumes, SAMPLED_CASES):
         with suppress(DataError):
-            return guess_intensity_scale(read_nifti(volume, "")[0]) == SHIFTED
+            return guess_intensity_scale(read_volume_file(volume, "")[0]) == SHIFTED
     return False
 
 
@@ -387,6 +404,55 @@ def _find_voc_files(
 # ------------------------------------------------------------------------------------------- masks
 
 
+def _choose_task_of_pictures(
+    root: Path, files: Sequence[Path], tables: Sequence[Path], hints: LayoutHints
+) -> RecognisedData:
+    """Describe a folder of pictures. Classes and boxes come before masks, unless hints differ."""
+    if hints.folders or hints.task in ("classification", "detection"):
+        return describe_pictures(root, files, hints)
+    for table in tables:
+        columns = {*read_columns(table)}
+        if {"image", "mask"} <= columns and ("label" not in columns or hints.task):
+            return describe_picture_masks(table.parent if table in files else root, table)
+    pictures = [*filter(is_image, files)]
+    base = _find_common_folder(root, pictures)
+    masks = _list_paired_masks(base, pictures)
+    if not masks and not hints.task:
+        return describe_pictures(root, files, hints)
+    if hints.labels:
+        given = hints.labels.expanduser().resolve()
+        if not any(mask.resolve().is_relative_to(given) for mask in masks):
+            return describe_pictures(root, files, hints)
+    elif not hints.task and (labelled := _describe_other_labels(root, files, masks)):
+        note = f"the images also have masks; to segment instead, add --labels {root}"
+        return replace(labelled, note=note)
+    return describe_picture_masks(base)
+
+
+def _list_paired_masks(base: Path, pictures: Sequence[Path]) -> list[Path]:
+    """Return the masks that have a picture, or [] if they are only strays or ambiguous."""
+    with suppress(DataError):
+        pairs = pair_masks(list_parent_folder_names(base, pictures), "")
+        masks = [mask for own in pairs.masks.values() for mask in own]
+        return masks if len(masks) > STRAY_FILES else []
+    return []
+
+
+def _describe_other_labels(
+    root: Path, files: Sequence[Path], masks: Sequence[Path]
+) -> RecognisedData | None:
+    """Describe the classes or boxes of pictures that have masks, or return None without any."""
+    if list_image_folder(root, files=files).images.keys() >= {*masks}:
+        return None  # the folders of the structures would pass for classes
+    try:
+        data = describe_pictures(root, files, LayoutHints())
+    except DataError as error:
+        if error.code not in (codes.AMBIGUOUS_LAYOUT, codes.TOO_FEW_CLASSES):
+            raise
+        return None
+    return None if data.columns else data
+
+
 def _has_masks_by_patient(base: Path) -> bool:
     """Return whether a folder seems to hold one subfolder per patient, with volume and masks."""
     with suppress(DataError):
@@ -398,7 +464,7 @@ def _has_masks_by_patient(base: Path) -> bool:
 def _has_volume_and_masks(case: Case) -> bool:
     kinds = VolumeFinder().identify_files(case.image, case.where)
     has_series = any(kind.name == "CT" for kind in kinds.values())
-    volumes = [p for p, k in kinds.items() if k.name == NIFTI and _is_volume_name(p)]
+    volumes = [p for p, k in kinds.items() if k.name == VOLUME_FILE and _is_volume_name(p)]
     return (len(volumes) == 1 or has_series) and bool(_select_masks(case))
 
 
@@ -408,25 +474,29 @@ def _is_volume_name(file: Path) -> bool:
 
 def _list_volume_files(image: Path) -> list[Path]:
     """Return a case's image file, or the NIfTI volumes in its folder."""
-    return [*filter(_is_volume_name, image.glob("*.nii*"))] if image.is_dir() else [image]
+    return (
+        [*filter(_is_volume_name, filter(is_volume_file, image.iterdir()))]
+        if image.is_dir()
+        else [image]
+    )
 
 
 def _select_masks(case: Case) -> dict[Path, str]:
-    """Map each mask file of a case to its format: "NIfTI", "RTSTRUCT" or "SEG"."""
+    """Map each mask file of a case to its format: "volume file", "RTSTRUCT" or "SEG"."""
     return {
         file: kind.name
         for file, kind in VolumeFinder().identify_files(case.mask, case.where).items()
-        if kind.name in (NIFTI, "RTSTRUCT", "SEG")
-        and not (kind.name == NIFTI and case.mask == case.image and _is_volume_name(file))
+        if kind.name in (VOLUME_FILE, "RTSTRUCT", "SEG")
+        and not (kind.name == VOLUME_FILE and case.mask == case.image and _is_volume_name(file))
     }
 
 
-def _pair_masks(base: Path, niftis: Iterable[Path]) -> list[Row]:
+def _pair_masks(base: Path, volume_files: Iterable[Path]) -> list[Row]:
     """Pair volumes and masks whose paths differ only in words such as "image" and "mask"."""
     groups: dict[tuple[str, ...], list[tuple[str, str]]] = defaultdict(list)
-    for file in niftis:
+    for file in volume_files:
         path = file.relative_to(base).as_posix()
-        words = re.findall(r"[^\W\d_]+|\d+", re.sub(r"(?<=\d)_0000(?=\.nii)", "", path.lower()))
+        words = re.findall(r"[^\W\d_]+|\d+", re.sub(r"(?<=\d)_0000(?=\.[mn])", "", path.lower()))
         key = [w for w in words if not MASK_WORD.fullmatch(w) and not _IMAGE_WORD.fullmatch(w)]
         role = "mask" if any(map(MASK_WORD.fullmatch, words)) else "image"
         groups[tuple(key)].append((role, path))
@@ -518,10 +588,11 @@ def _list_structures(case: Case, masks: Mapping[Path, str]) -> set[str]:
     """Return the structure names in a case's masks, or the label numbers if unnamed."""
     names: set[str] = set()
     for file, kind in masks.items():
-        if kind != NIFTI:
+        if kind != VOLUME_FILE:
             names.update(name.lower() for name in list_structure_names(file, case.where))
-        elif file == case.mask or len(masks) == 1:
-            names.update(str(n) for n in read_nifti_mask(file, case.where)[2] if n > 0)
+        elif file == case.mask or len(masks) == 1 or file.name.lower().endswith(".seg.nrrd"):
+            for layer in read_label_maps(file, case.where):
+                names.update(layer.names.get(n, str(n)).lower() for n in layer.values if n > 0)
         else:
             names.add(get_stem(file).lower())
     return {name for name in names if not _OUTLINE.fullmatch(name)}

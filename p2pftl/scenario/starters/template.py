@@ -21,6 +21,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.optional import format_install_command, list_missing_packages
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import is_folder
+from p2pftl.data.npz_file import is_npz
 from p2pftl.data.sources.layouts.class_folders import FolderLevels
 from p2pftl.data.tables import read_table
 from p2pftl.scenario.load import VARIABLE_PATTERN
@@ -47,6 +48,8 @@ SMALL_SIDE = 112  # pixels; images up to this size gain nothing from the backbon
 _COMMENT_COLUMN = 32
 _COMMENTS = {
     "manifest": "a CSV table; its files are relative to path",
+    "pictures": "grey values and pixels instead of HU and mm",
+    "targets": "a name for each label column",
     "folders": "the meaning of the folder levels",
     "broken": "faulty files are left out and counted; refuse stops and lists them",
     "classes": "the categories to find; boxes of others are background",
@@ -162,8 +165,8 @@ def write_starter_scenario(
     if data is None:
         _write_text(path, _read_template("starter.yaml").replace("NAME", path.stem))
         return StarterScenario(path)
-    if not is_folder(data.expanduser()):
-        fix = "give a folder or zip file of images, DICOM or NIfTI files"
+    if not (is_folder(data.expanduser()) or is_npz(data)):
+        fix = "give a folder or zip file of images, DICOM or NIfTI files, or an .npz file"
         raise DataError(codes.DATA_NOT_FOUND, "no such folder", where=str(data), fix=fix)
     found = recognise_data(data, LayoutHints(labels, folders))
     table = path.with_name(f"{path.stem}-{'cases' if found.use == 'volumes' else 'labels'}.csv")
@@ -175,7 +178,7 @@ def write_starter_scenario(
     _write_text(path, text)
     # Collect the advice that the command prints.
     note = _PATIENTS_NOTE if found.use == "images" and not found.has_patients else ""
-    note = "; ".join(filter(None, (sites.note, note)))
+    note = "; ".join(filter(None, (sites.note, note, found.note)))
     twins = f"; {len(sites.training_twins)} twins, by {sites.kind}" if sites.twins else ""
     missing = [] if found.use == "volumes" else list_missing_packages("pretrained")
     install = format_install_command(*missing) if missing else ""
@@ -216,6 +219,8 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
         keys["manifest"] = table
     keys |= {**data.keys, **_SIZES.get(data.use, {})}
     keys |= {"broken": "skip", "split": sites.describe_split(), "test": 0.2}
+    if data.use == "npz":
+        del keys["broken"]  # a published archive is used unchanged
     if data.use != "volumes":
         keys["validation"] = 0.1
     if sites.left_out:
@@ -256,6 +261,8 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
         learning = _SEGMENTATION
     else:
         learning = _render_classifier(data, covariates)
+    if "targets" in data.keys:
+        learning = f"task: multilabel    # an image can have several labels\n{learning}"
     return Template(_read_template("starter_data.yaml")).substitute(
         name=path.stem,
         rounds=_choose_rounds(data),
@@ -286,10 +293,10 @@ def _render_twins(data: RecognisedData, sites: SiteTwins) -> str:
 
 
 def _render_classifier(data: RecognisedData, covariates: str) -> str:
-    is_volume = data.use == "labelled_volumes"
-    has_hounsfield_units = data.use != "images" and "window" not in data.keys
+    is_volume = data.use == "labelled_volumes" or "slices" in data.keys
+    has_hounsfield_units = data.use not in ("images", "npz") and "window" not in data.keys
     model_keys = _VOLUME_SIZE if is_volume else ""
-    if 0 < data.image_side <= SMALL_SIDE:
+    if 0 < data.image_side <= SMALL_SIDE and not is_volume:
         model_keys += f"  size: {SMALL_SIDE}    # enough for small images, and faster than 224\n"
     if has_hounsfield_units:
         model_keys += _WINDOWS

@@ -95,7 +95,7 @@ def read_image_labels(
         raise DataError(
             codes.TOO_FEW_CLASSES,
             "the folder is a segmentation data set, with images and masks but no classes."
-            " Segmentation is supported only for NIfTI and DICOM volumes",
+            " To segment, use the source volumes with pictures: true",
             where=str(folder.root),
             fix="to classify the images, add labels.csv with the columns file,label",
         )

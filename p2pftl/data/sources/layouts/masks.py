@@ -49,7 +49,7 @@ def find_masks(folders: Mapping[Path, Sequence[str]], classes: Collection[str]) 
         classes: declared class names, which never mark a folder of masks
     """
     declared = {*map(simplify_spelling, classes)}
-    folder_marks = {names: _find_mask_folder(names, declared) for names in {*folders.values()}}
+    folder_marks = {names: find_mask_folder(names, declared) for names in {*folders.values()}}
     # For each mark, map the marked files to the stems of their images.
     marked: dict[str, dict[Path, str]] = defaultdict(dict)
     plain: dict[Path, str] = {}
@@ -81,7 +81,7 @@ def is_named_as_mask(file: Path, folders: Sequence[str], classes: Collection[str
     """Return whether a file's own name or folders leave no doubt that it is a mask."""
     stem = file.stem.lower()
     match = _MARKED_STEMS[0].fullmatch(stem) or _MARKED_STEMS[1].fullmatch(stem)
-    mark = _find_mask_folder(folders, {*map(simplify_spelling, classes)})
+    mark = find_mask_folder(folders, {*map(simplify_spelling, classes)})
     if match and not mark:
         mark = match["mark"]
     return bool(_CERTAIN_FOLDER.fullmatch(mark)) or mark.lower() in _CERTAIN_MARKS
@@ -92,12 +92,12 @@ def _look_like_masks(files: Iterable[Path], images: Iterable[Path]) -> bool:
 
     A sample of `files` must have few values, unlike a sample of `images`.
     """
-    if not all(map(_has_few_values, islice(files, SAMPLED_MASKS))):
+    if not all(map(has_few_values, islice(files, SAMPLED_MASKS))):
         return False
-    return not all(map(_has_few_values, islice(images, SAMPLED_MASKS)))
+    return not all(map(has_few_values, islice(images, SAMPLED_MASKS)))
 
 
-def _find_mask_folder(names: Sequence[str], classes: Collection[str]) -> str:
+def find_mask_folder(names: Sequence[str], classes: Collection[str]) -> str:
     """Find the folder in a path whose name suggests that it holds segmentation masks.
 
     Returns:
@@ -126,12 +126,12 @@ def _find_masks_by_content(stems: Mapping[Path, str]) -> set[Path]:
     masks: set[Path] = set()
     for group in pairs.values():
         sample = group[:SAMPLED_MASKS]
-        if all(_has_few_values(mask) and not _has_few_values(image) for mask, image in sample):
+        if all(has_few_values(mask) and not has_few_values(image) for mask, image in sample):
             masks.update(mask for mask, _ in group)
     return masks
 
 
-def _has_few_values(path: Path) -> bool:
+def has_few_values(path: Path) -> bool:
     """Return whether an image has so few distinct pixel values that it could be a mask.
 
     An unreadable image gives False.

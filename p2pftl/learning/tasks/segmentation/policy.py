@@ -46,7 +46,7 @@ SEGMENTATION_METRICS = MetricSet(
         ),
         Metric(
             "hd95",
-            "HD95 in mm",
+            "HD95 (mm; pixels for pictures)",
             higher_is_better=False,
             is_share=False,
             on_validation=False,

@@ -61,7 +61,12 @@ def test_segmentation_run_reports_per_structure_and_per_patient_metrics(run: Run
     own = summary["twins"]["ct-01"]["validation"]["dice_by_structure"]
     assert own["heart"] is None  # not contoured, so not scored
     page = (folder / "report.html").read_text()
-    for text in ("Dice by structure", "HD95 in mm by structure", "in brackets", "to segment"):
+    for text in (
+        "Dice by structure",
+        "HD95 (mm; pixels for pictures) by structure",
+        "in brackets",
+        "to segment",
+    ):
         assert text in page
     assert "Lesion sensitivity by structure" in page
     assert "False positives per scan by structure" in page
