@@ -1,6 +1,5 @@
 """Define the `predict`, `evaluate`, `what-if` and `export` commands."""
 
-import re
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Literal
@@ -83,6 +82,7 @@ def predict(
     device: DeviceOption = "auto",
 ) -> int:
     """Predict with a trained model; write a table, and masks for segmentation."""
+    from p2pftl.data.volumes.mask_writer import delete_earlier_masks
     from p2pftl.experiments.inference.cases import create_page
     from p2pftl.experiments.inference.prediction import predict_files
     from p2pftl.experiments.inference.trained_model import load_model, make_write_error
@@ -99,11 +99,7 @@ def predict(
         )
         content = predictions.format_csv().encode(errors="surrogateescape")
         write_atomically(out, content, mode=0o600)
-        written = {row.get(key) for row in predictions.rows for key in ("mask", "dicom_seg")}
-        # Delete masks from an earlier prediction, which could be mistaken for these patients'.
-        for file in masks.glob("*"):
-            if re.fullmatch(r"\d{4,}\.(nii\.gz|dcm)", file.name) and str(file) not in written:
-                file.unlink()
+        delete_earlier_masks(masks, predictions.mask_files)
     except OSError as error:
         raise make_write_error(out, error) from None
     print_text(f"model {model} ({trained.describe_self_check(trained.self_check_difference)})")

@@ -441,6 +441,11 @@ class DataSource(Component, ABC):
         """The number of slices per sample if read() returns volumes in a Cohort, else 0."""
         return 0
 
+    @property
+    def has_volumes(self) -> bool:
+        """Whether the samples are volumes, and not slices or pictures."""
+        return bool(self.volume_slices) or (self.has_masks and not self.is_grey)
+
     @abstractmethod
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List all samples without keeping their pixels. Runs in the driver process.

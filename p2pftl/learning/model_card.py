@@ -13,6 +13,7 @@ from typing_extensions import TypedDict
 from p2pftl.data.bags import Unit
 from p2pftl.data.dicom.series_choice import Phase, SeriesChoice
 from p2pftl.data.kernel_table import BuiltInKernel
+from p2pftl.data.volumes.mask_style import MaskStyle
 from p2pftl.learning.thresholds import RuleName
 
 _Count = Annotated[int, Interval(ge=1, le=4096)]
@@ -37,7 +38,10 @@ class SeriesSelectionRules(TypedDict):
 
 @with_config(_STRICT)
 class InputPreprocessingInfo(TypedDict):
-    """How images are preprocessed for the network. Sizes are in pixels, and spacing is in mm."""
+    """How images are preprocessed for the network.
+
+    Sizes are in pixels. Spacing is in mm, or in pixels if the unit is grey.
+    """
 
     unit: Literal["HU", "grey"]
     window: Annotated[tuple[float, _Length], Strict(False)] | None
@@ -55,6 +59,7 @@ class InputPreprocessingInfo(TypedDict):
     kernels: NotRequired[dict[str, BuiltInKernel]]
     channel: NotRequired[Annotated[int, Interval(ge=0, le=9999)] | None]
     nested: NotRequired[dict[str, list[str]]]
+    masks: NotRequired[MaskStyle]
     mean: NotRequired[list[float] | None]
     std: NotRequired[list[_Length] | None]
     deep_range: Annotated[tuple[float, float], Strict(False)] | None

@@ -75,9 +75,7 @@ def group_near_copies(
                 crossing = NearCopies(pairs[~same_part], correlations[~same_part])
                 linked = _merge_patients(catalogue.samples, crossing)
                 catalogue = replace(catalogue, copy_groups=tuple(linked))
-    unit = (
-        "volumes" if (source.has_masks and not source.is_grey) or source.volume_slices else "images"
-    )
+    unit = "volumes" if source.has_volumes else "images"
     warnings = [
         DataWarning(codes.DUPLICATE_IMAGE, problem, count, len(samples), unit)
         for problem, count in counts.items()

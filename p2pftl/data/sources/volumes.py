@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import ClassVar, cast
+from typing import Any, ClassVar, cast
 
 import numpy as np
 
@@ -19,6 +19,7 @@ from p2pftl.data.class_names import check_for_renamed_classes
 from p2pftl.data.cohort import Catalogue, Sample, Window
 from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import DataWarning, WarningCollector
+from p2pftl.data.image_file import FORMATS
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.npz_file import is_npz
 from p2pftl.data.patients import name_patient_by_path
@@ -42,6 +43,8 @@ from p2pftl.data.volumes.case_reader import (
 )
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, SiteKind, list_cases
 from p2pftl.data.volumes.cohort import Nesting, VolumeCohort
+from p2pftl.data.volumes.formats import get_suffix
+from p2pftl.data.volumes.mask_style import SUFFIXES, MaskStyle, declare_mask_style
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles, VolumeMetadata
 
@@ -255,7 +258,10 @@ class Volumes(VolumeSource):
         if found.group == "image":
             advice = "name the patients in a table image,mask,patient, or an array train_patients"
             finder.notes.findings.append(explain_missing_patients(advice))
-        facts = {"nested": nested or None, "channel": listing.channel}
+        style = declare_mask_style(patterns, listing.labels)
+        if not self.independent_patients:  # with privacy, the card must not depend on any mask
+            style = _observe_mask_style(cases, style)
+        facts = {"masks": style, "nested": nested or None, "channel": listing.channel}
         known = {key: value for key, value in facts.items() if value is not None}
         return replace(
             found,
@@ -464,6 +470,33 @@ def _holds_only_pictures(path: str) -> bool:
     root = normalise_path(path)
     files = list_files_and_zip_members(path) if is_folder(root) else [root]
     return {is_image(file) or is_npz(file) for file in files if not is_text_file(file)} == {True}
+
+
+def _observe_mask_style(cases: Sequence[_ListedCase], declared: MaskStyle) -> MaskStyle:
+    """Complete the declared form of the masks by the form that most of them have."""
+    facts = [own.facts for own in cases]
+    labels = _take_most_common(pair for own in facts for pair in own.values.items())
+    palette = _take_most_common(pair for own in facts for pair in own.palette)
+    suffixes = _take_most_common(
+        (get_suffix(own.files.file), get_suffix(mask))
+        for own in cases
+        for mask in own.files.masks
+        if own.files.file and get_suffix(mask) in SUFFIXES
+    )
+    return {
+        "labels": labels | declared["labels"],
+        "colours": declared["colours"]
+        or (not declared["labels"] and any(own.has_colours for own in facts)),
+        "palette": [palette.get(value, 0) for value in range(max(palette, default=-1) + 1)],
+        # Any other ending of a file name could identify a patient.
+        "suffixes": {key: own for key, own in suffixes.items() if key in (*SUFFIXES, *FORMATS)},
+        "separate": any(own.has_separate_files for own in facts),
+    }
+
+
+def _take_most_common(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
+    """Map each key to the value with which it occurs most often."""
+    return dict(pair for pair, _ in reversed(Counter(pairs).most_common()))
 
 
 def _find_complete(

@@ -136,7 +136,7 @@ class CaseMetadata:
         sizes: number of voxels of each structure
         overlaps: two structure numbers (from 1) and their shared voxels, see `count_overlaps`
         checksum: hash of the voxels and positions of the volume and the masks
-        values, palette, has_separate_files: see `FoundStructures`
+        values, palette, has_colours, has_separate_files: see `FoundStructures`
     """
 
     volume: VolumeMetadata
@@ -148,6 +148,7 @@ class CaseMetadata:
     checksum: bytes
     values: Mapping[str, int]
     palette: tuple[tuple[int, int], ...]
+    has_colours: bool
     has_separate_files: bool
 
 
@@ -210,6 +211,7 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
             checksum.digest(),
             found.values,
             tuple(found.palette.items()),
+            found.has_colours,
             found.has_separate_files,
         )
         return DecodedItem(facts, arrays)
@@ -295,6 +297,7 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         found.count_outcome(VoxelOutcome.SMEARED, [""], mask.is_smeared)
         found.count_outcome(VoxelOutcome.SCALED, [""], labels.shape != mask.labels.shape)
         found.palette |= mask.palette
+        found.has_colours |= any(label.startswith("#") for label in mask.names.values())
         self._add_regions(split_label_map(labels, mask.names), mask.names, by_file, found)
         # Most slices show only some structures, so a label that is missing is absent.
         for structure in () if by_file else numbered:

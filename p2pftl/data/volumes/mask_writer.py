@@ -1,14 +1,18 @@
-"""Write a volume's mask as NIfTI, and also as DICOM SEG for a DICOM series."""
+"""Write a predicted mask in the form of the training masks, and as DICOM SEG for a series."""
 
 from __future__ import annotations
 
 import gzip
+import io
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import numpy as np
+from PIL import Image
 from pydicom.dataset import Dataset
 from pydicom.multival import MultiValue
 from pydicom.uid import generate_uid
@@ -27,10 +31,17 @@ from p2pftl.data.dicom.derived_object import (
 )
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.findings import SkipReason
+from p2pftl.data.image_file import FORMATS
+from p2pftl.data.npz_file import read_array_shapes
 from p2pftl.data.volumes.dicom_masks import DAMAGES
+from p2pftl.data.volumes.formats import get_suffix, is_volume_file
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, resample_labels
+from p2pftl.data.volumes.itk_files import encode_itk_files, is_itk_file, list_detached_files
+from p2pftl.data.volumes.mask_style import SUFFIXES, MaskStyle, list_label_values
 from p2pftl.data.volumes.nifti import RAS_TO_LPS
+from p2pftl.data.volumes.picture_masks import unpack_colours
+from p2pftl.data.volumes.pictures import ArrayRow
 from p2pftl.data.volumes.volume_reader import VolumeFiles
 
 Structures = Mapping[str, Sequence[int]]
@@ -49,8 +60,8 @@ _PLACEMENT = (
 )
 _NESTED = SkipReason(
     codes.MASK_CHANGED,
-    "have nested structures: NIfTI holds the label of the innermost structure, but the volumes in"
-    " ml and the SEG also count it for the outer structure",
+    "have nested structures: the mask holds the label of the innermost structure, but the sizes"
+    " and the SEG also count it for the outer structure",
 )
 _NO_SEG = SkipReason(
     codes.MISSING_MASK, "are only NIfTI, no DICOM SEG: the series lacks UIDs or other elements"
@@ -63,9 +74,14 @@ _RESAMPLED = SkipReason(
 
 
 def write_masks(
-    mask: Array, geometry: Geometry, volume: VolumeFiles, structures: Structures, stem: Path
+    mask: Array,
+    geometry: Geometry,
+    volume: VolumeFiles,
+    structures: Structures,
+    stem: Path,
+    style: MaskStyle | None = None,
 ) -> tuple[dict[str, str], list[SkipReason]]:
-    """Write a mask as NIfTI, and also as DICOM SEG if the volume is a DICOM series.
+    """Write a mask as a label map, and also as DICOM SEG if the volume is a DICOM series.
 
     Only the owner can read the files.
 
@@ -73,33 +89,132 @@ def write_masks(
         mask: uint8 on the voxels of `read_volume(volume)`: 0, or the number of a structure from 1
         structures: mask labels of each structure, see `list_structure_labels`
         stem: path of the files without a suffix
+        style: the form of the training masks. By default a mask has the format of its image.
 
     Returns:
-        The paths under the keys "mask" and, if written, "dicom_seg"; and any warnings.
+        The paths under the keys "mask" and, if written, "dicom_seg" and "STRUCTURE mask"; and any
+        warnings.
     """
+    style = style or {}
     reasons = []
-    segmentation = b""
-    if volume.file:
-        image = _make_nifti_like_file(mask, volume.file)
-    else:
-        segmentation = encode_segmentation(
-            mask, geometry, volume, structures, DerivedObjectIdentity()
-        )
-        is_regular = geometry.is_evenly_spaced and not geometry.is_tilted
-        image = _make_nifti_for_series(mask, geometry, is_regular)
-        if not segmentation:
+    suffix = _choose_suffix(volume, style, len(mask))
+    paths = {"mask": stem.with_suffix(suffix)}
+    values = list_label_values(style, [*structures], is_picture=volume.is_picture)
+    contents = _encode(_relabel(mask, values), geometry, volume, style, paths["mask"])
+    if style.get("separate") and len(structures) > 1:
+        for name, labels in structures.items():
+            path = stem.with_name(f"{stem.name}_{quote(name, safe=' ')}{suffix}")
+            values = list_label_values(style, [name], is_picture=volume.is_picture)
+            own = _relabel(np.isin(mask, labels).view(np.uint8), values)
+            contents |= _encode(own, geometry, volume, style, path)
+            paths[f"{name} mask"] = path
+    if volume.slices:
+        identity = DerivedObjectIdentity()
+        if segmentation := encode_segmentation(mask, geometry, volume, structures, identity):
+            paths["dicom_seg"] = stem.with_suffix(".dcm")
+            contents[paths["dicom_seg"].name] = segmentation
+        else:
             reasons.append(_NO_SEG)
-        if not is_regular:
+        if not _is_regular(geometry):
             reasons.append(_RESAMPLED)
     if _has_nesting(structures):
         reasons.append(_NESTED)
-    contents = {"mask": (".nii.gz", gzip.compress(image.to_bytes(), 1, mtime=0))}
-    if segmentation:
-        contents["dicom_seg"] = ".dcm", segmentation
     make_private_folder(stem.parent)
-    for suffix, content in contents.values():
-        write_atomically(stem.with_suffix(suffix), content, mode=0o600)
-    return {key: str(stem.with_suffix(suffix)) for key, (suffix, _) in contents.items()}, reasons
+    for name, content in contents.items():
+        write_atomically(stem.with_name(name), content, mode=0o600)
+    return {key: str(path) for key, path in paths.items()}, reasons
+
+
+def write_mask_arrays(
+    masks: Mapping[ArrayRow, Array],
+    source: Path,
+    structures: Structures,
+    path: Path,
+    style: MaskStyle,
+) -> None:
+    """Write the masks [pages, rows, columns] of the pictures in the .npz file `source` to `path`.
+
+    Each array has the rows of its pictures, with zeros for a picture that was left out.
+    """
+    shapes = read_array_shapes(source, "data")
+    values = list_label_values(style, [*structures], is_picture=False)
+    arrays: dict[str, Any] = {}
+    for row, mask in masks.items():
+        labels = _relabel(mask, values).squeeze()
+        if style.get("colours"):
+            labels = unpack_colours(labels)
+        name = row.masks or f"{row.images.removesuffix('images').rstrip('_')}_masks".lstrip("_")
+        if name not in arrays:
+            rows = () if row.number is None else shapes[row.images][:1]
+            arrays[name] = np.zeros((*rows, *labels.shape), labels.dtype)
+        arrays[name][row.number] = labels
+    for name in arrays.keys() & shapes.keys():  # restore a channel axis of length 1
+        if tuple(side for side in shapes[name] if side > 1) == arrays[name].squeeze().shape:
+            arrays[name] = arrays[name].reshape(shapes[name])
+    content = io.BytesIO()
+    np.savez_compressed(content, **arrays)
+    make_private_folder(path.parent)
+    write_atomically(path, content.getvalue(), mode=0o600)
+
+
+def delete_earlier_masks(folder: Path, written: Sequence[Path]) -> None:
+    """Delete the masks of an earlier prediction, which could be mistaken for these patients'."""
+    for file in {*folder.glob("*")}.difference(written):
+        suffix = get_suffix(file)
+        is_numbered = re.fullmatch(r"\d{4,}(_.+)?", file.name.removesuffix(suffix))
+        if is_numbered and suffix in (*SUFFIXES, ".dcm", ".npz"):
+            for part in (*list_detached_files(file), file):
+                part.unlink(missing_ok=True)
+
+
+def _choose_suffix(volume: VolumeFiles, style: MaskStyle, pages: int) -> str:
+    if volume.file is None:
+        return ".nii.gz"
+    own = get_suffix(volume.file)
+    if volume.is_picture and pages > 1:
+        return own if own == ".tiff" else ".tif"
+    trained = style.get("suffixes", {}).get(own)
+    if trained and is_volume_file(Path(f"mask{trained}")) != volume.is_picture:
+        return trained
+    return own if own in SUFFIXES else ".png"
+
+
+def _relabel(mask: Array, values: Sequence[int]) -> Array:
+    """Replace each number in a mask by its value, in the smallest usual type."""
+    fits_16_bits = all(0 <= value < 2**16 for value in values)
+    dtype = np.min_scalar_type(max(values)) if fits_16_bits else np.dtype(np.int32)
+    return np.asarray(np.array(values, dtype)[mask])
+
+
+def _encode(
+    labels: Array, geometry: Geometry, volume: VolumeFiles, style: MaskStyle, path: Path
+) -> dict[str, bytes]:
+    """Return the content of each file that a label map at `path` consists of, by name."""
+    if volume.is_picture:
+        return {path.name: _encode_picture(labels, style, FORMATS[path.suffix])}
+    if is_itk_file(path):
+        return encode_itk_files(labels, geometry.affine, path.name)
+    if volume.file and not is_itk_file(volume.file):
+        content = _make_nifti_like_file(labels, volume.file).to_bytes()
+    else:
+        content = _make_nifti(labels, geometry).to_bytes()
+    return {path.name: gzip.compress(content, 1, mtime=0) if path.suffix == ".gz" else content}
+
+
+def _encode_picture(labels: Array, style: MaskStyle, kind: str) -> bytes:
+    pages = [*map(Image.fromarray, unpack_colours(labels) if style.get("colours") else labels)]
+    if style.get("palette") and pages[0].mode == "L" and kind != "PPM":
+        # A shorter palette would make Pillow drop the high bits of the labels.
+        palette = unpack_colours(np.array(style["palette"])).tobytes().ljust(3 * 256, b"\0")
+        for page in pages:
+            page.putpalette(palette)
+    content = io.BytesIO()
+    pages[0].save(content, kind, save_all=len(pages) > 1, append_images=pages[1:])
+    return content.getvalue()
+
+
+def _is_regular(geometry: Geometry) -> bool:
+    return geometry.is_evenly_spaced and not geometry.is_tilted
 
 
 def _has_nesting(structures: Structures) -> bool:
@@ -121,15 +236,15 @@ def _make_nifti_like_file(mask: Array, volume: Path) -> Any:
     return image
 
 
-def _make_nifti_for_series(mask: Array, geometry: Geometry, is_regular: bool) -> Any:
-    """Build a NIfTI image from the mask of a DICOM series.
+def _make_nifti(mask: Array, geometry: Geometry) -> Any:
+    """Build a NIfTI image from the mask of a volume in another format.
 
     An irregular series is resampled, because ITK opens only rectangular grids.
     """
     import nibabel
 
     affine = geometry.affine
-    if not is_regular:
+    if not _is_regular(geometry):
         grid = choose_grid(geometry, (slice(None),) * 3, None)
         mask = resample_labels(mask, geometry, grid)
         affine = np.array(grid.affine)

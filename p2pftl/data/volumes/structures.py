@@ -24,6 +24,7 @@ class FoundStructures:
         regions: voxels of each structure. Structures that were not contoured are missing.
         values: the lowest value that each structure has in its first label map
         palette: the colour 0xRRGGBB of each value, if the masks have a palette
+        has_colours: whether the values are themselves colours
         has_separate_files: whether structures have mask files of their own
     """
 
@@ -34,6 +35,7 @@ class FoundStructures:
     account: dict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
     values: dict[str, int] = field(default_factory=dict)
     palette: dict[int, int] = field(default_factory=dict)
+    has_colours: bool = False
     has_separate_files: bool = False
 
     def match_mask_name(self, name: str) -> list[str]:

@@ -130,6 +130,10 @@ class Model:
         from p2pftl.experiments.inference.prediction import predict_pixels
 
         form = self._trained.card["input"]
+        if "masks" in self._trained.task.data_kinds and form["unit"] == "grey":
+            problem = "a segmentation model reads and writes files, and takes no tensor"
+            fix = 'pass pictures, or the file of numpy.savez("new.npz", images=images)'
+            raise UsageError(codes.CANNOT_USE_MODEL, problem, fix=fix)
         if form["slices"] or not form["size"] or "masks" in self._trained.task.data_kinds:
             problem = "a model for volumes needs their spacing, which a tensor lacks"
             raise UsageError(codes.CANNOT_USE_MODEL, problem, fix="pass NIfTI or DICOM files")

@@ -34,21 +34,26 @@ from p2pftl.data.slice_geometry import compute_letterbox_placement
 from p2pftl.data.sources.domains import convert_to_8_bit
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import BoxDecoder
+from p2pftl.data.sources.layouts.picture_cases import list_pictures_to_segment
 from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.volumes.cases import is_non_ct_channel
 from p2pftl.data.volumes.cohort import VolumeCohort, list_structure_labels
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import (
     choose_grid,
-    find_foreground_box,
     resample_image,
     restore_labels,
 )
-from p2pftl.data.volumes.mask_writer import Structures, write_masks
+from p2pftl.data.volumes.mask_writer import Structures, write_mask_arrays, write_masks
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.scales import HU
 from p2pftl.data.volumes.volume_finder import VOLUME_FILE, VolumeFinder
-from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume, rescan_volume
+from p2pftl.data.volumes.volume_reader import (
+    VolumeFiles,
+    find_network_box,
+    read_volume,
+    rescan_volume,
+)
 from p2pftl.experiments.inference.card_checks import make_card_error
 from p2pftl.experiments.inference.covariate_table import read_covariates
 from p2pftl.experiments.inference.findings import (
@@ -87,11 +92,15 @@ from p2pftl.learning.tasks.out_of_distribution import (
 
 BATCH = 256  # images in memory at once
 MAX_EXAMPLES = 48
+MIN_SHARE_IN_WINDOW = 0.01
 
 _OTHER_CHANNEL = SkipReason(codes.NOT_A_CT_SLICE, "left out: their names indicate a non-CT channel")
 _FAINT = SkipReason(
     codes.UNREADABLE_IMAGE,
     "have 16 bits and hardly any contrast in the range of the training images",
+)
+_OUTSIDE_WINDOW = SkipReason(
+    codes.UNREADABLE_IMAGE, "have hardly any value in the range of the training images"
 )
 _MASK = SkipReason(codes.NOT_A_CT_SLICE, "left out: NIfTI files taken for masks")
 
@@ -142,6 +151,7 @@ class Predictions:
         key_slices: the `slices` that the predictions in `rows` rely on, highest score first
         warning: message on how many images are unlike the training images; "" if there are none
         examples: up to MAX_EXAMPLES images to display; empty unless requested
+        mask_files: the masks that were written
     """
 
     rows: list[Row] = field(default_factory=list)
@@ -150,6 +160,7 @@ class Predictions:
     key_slices: list[Row] = field(default_factory=list)
     warning: str = ""
     examples: list[DisplayExample] = field(default_factory=list)
+    mask_files: list[Path] = field(default_factory=list)
     images: int = 0
     _step: int = 1
 
@@ -560,6 +571,8 @@ def _read_volume_inputs(
 
 def _name_volume(volume: VolumeFiles) -> Row:
     """Return the columns that identify a volume: its first file and any DICOM UIDs."""
+    if volume.row:
+        return {"file": str(volume.file), "array": volume.row.images, "row": volume.row.number}
     if volume.file:
         return {"file": str(volume.file)}
     header = volume.read_first_header()
@@ -604,6 +617,29 @@ def _read_volumes(
     notes += finder.format_notes()
 
 
+def _read_pictures(
+    path: Path, images: InputPreprocessingInfo, notes: list[str]
+) -> Iterator[tuple[VolumeFiles, Array, Geometry]]:
+    """Yield the pictures in a folder or file as volumes, without any masks among them."""
+    own = WarningCollector()
+    pictures = list_pictures_to_segment(path, own)
+    own.totals["images"] = len(pictures)
+    centre, width = get_window(images)
+    is_empty = True
+    for picture in track_items("predicting images", pictures):
+        with own.skip_on_error("images"):
+            grey, facts = read_volume(picture)
+            own.reasons["images"] += facts.reasons
+            if np.mean(np.abs(grey - centre) <= width / 2) < MIN_SHARE_IN_WINDOW:
+                own.reasons["images"].append(_OUTSIDE_WINDOW)
+            is_empty = False
+            yield picture, grey, facts.geometry
+    if is_empty:
+        fix = "this model was trained on pictures: give it PNG, TIFF, JPEG or .npz files"
+        raise own.make_no_usable_data_error("image", str(path), fix)
+    notes += own.format_warnings()
+
+
 def list_structures(model: TrainedModel) -> Structures:
     """Map each structure of a segmentation model to its label values in a mask."""
     names = model.data.classes
@@ -633,8 +669,9 @@ def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterat
     names = model.data.classes
     window = get_window(images)
     spacing = get_spacing(images)
-    for volume, hu, geometry in _read_volumes(path, images, notes):
-        box = find_foreground_box(hu, window[0] - window[1] / 2)
+    read = _read_volumes if images["unit"] == "HU" else _read_pictures
+    for volume, hu, geometry in read(path, images, notes):
+        box = find_network_box(hu, volume, window)
         grid = choose_grid(geometry, box, spacing)
         voxels = resample_image(hu, geometry, grid)
         cohort = VolumeCohort([voxels], [], np.ones((1, 0), np.bool_), spacing, window, names)
@@ -646,16 +683,39 @@ def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterat
 
 
 def _write_masks(model: TrainedModel, path: Path, masks: Path, result: Predictions) -> None:
-    """Segment each volume, write its mask, and add a row with the structure volumes in ml."""
+    """Segment each volume, write its mask, and add a row with the sizes of the structures."""
     structures = list_structures(model)
+    style = model.card["input"].get("masks", {})
     first = len(result.rows)
     reasons = []
-    for volume, mask, geometry, is_unfamiliar in segment_volumes(model, path, result.notes):
-        stem = masks / f"{len(result.rows) + 1:04d}"
-        files, changes = write_masks(mask, geometry, volume, structures, stem)
-        reasons += changes
-        ml = geometry.measure_volumes_ml(mask, len(structures))
-        sizes = {f"{name} ml": round(float(ml[own].sum()), 2) for name, own in structures.items()}
-        flag = {} if is_unfamiliar is None else {UNFAMILIAR: is_unfamiliar}
-        result.rows.append({**_name_volume(volume), **files, **sizes, **flag})
+    segmented = segment_volumes(model, path, result.notes)
+    for file, group in groupby(segmented, key=lambda one: one.volume.paths[0]):
+        # The pictures of an .npz file share one file of masks.
+        archive = masks / f"{len(result.rows) + 1:04d}.npz"
+        rows = {}
+        for one in group:
+            if one.volume.row:
+                rows[one.volume.row] = one.mask
+                files = {"mask": str(archive)}
+            else:
+                stem = masks / f"{len(result.rows) + 1:04d}"
+                files, changes = write_masks(
+                    one.mask, one.geometry, one.volume, structures, stem, style
+                )
+                reasons += changes
+            result.mask_files += map(Path, files.values())
+            flag = {} if one.is_unfamiliar is None else {UNFAMILIAR: one.is_unfamiliar}
+            sizes = _measure_structures(one, structures)
+            result.rows.append({**_name_volume(one.volume), **files, **sizes, **flag})
+        if rows:
+            write_mask_arrays(rows, file, structures, archive, style)
     result.notes += map(str, summarize_skip_reasons(reasons, len(result.rows) - first, "masks"))
+
+
+def _measure_structures(segmented: SegmentedVolume, structures: Structures) -> Row:
+    """Return the size of each structure, in ml or, for a picture, in pixels."""
+    mask = segmented.mask
+    if segmented.volume.is_picture:
+        return {f"{name} pixels": int(np.isin(mask, own).sum()) for name, own in structures.items()}
+    ml = segmented.geometry.measure_volumes_ml(mask, len(structures))
+    return {f"{name} ml": round(float(ml[own].sum()), 2) for name, own in structures.items()}

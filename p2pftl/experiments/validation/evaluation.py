@@ -105,7 +105,7 @@ def _describe_data(data: LabelledData) -> dict[str, object]:
         "synthetic": data.catalogue.synthetic,
         "selection": data.selection,
         "group": data.catalogue.group,
-        "are_volumes": bool(data.source.has_masks or data.source.volume_slices),
+        "are_volumes": data.source.has_volumes,
         "images": len(data.samples),
         "cases": len(data.scored_samples),
         "patients": len(np.unique(data.patients)),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from pathlib import Path
@@ -31,6 +31,8 @@ from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.mask_style import list_label_values
+from p2pftl.data.volumes.picture_masks import list_written_labels
 from p2pftl.data.volumes.scales import HU
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.experiments.runner.restored_plan import restore_plan
@@ -258,6 +260,8 @@ def _declare_classes(model: TrainedModel, source: Any, columns: Columns) -> Data
     keys: dict[str, object] = {"at_site": True}
     if isinstance(source, Volumes):
         given = dict(zip(_simplify([*source.structures]), source.structures.values(), strict=True))
+        if source.pictures:
+            given = _match_picture_labels(model, source.structures) | given
         complete = _simplify(source.complete)
         keys = {
             "structures": {n: given.get(simplify_spelling(n), _match_name(n)) for n in names},
@@ -273,6 +277,28 @@ def _declare_classes(model: TrainedModel, source: Any, columns: Columns) -> Data
         keys[source.classes_key] = names
     declared: DataSource = replace(source, columns=columns, **keys)
     return declared
+
+
+def _match_picture_labels(model: TrainedModel, found: Mapping[str, str]) -> dict[str, str]:
+    """Return the pattern of each structure that the model knows by its label in a mask picture.
+
+    Raises:
+        DataError: E346 if the masks have labels, but none of the model's
+    """
+    names = _simplify(model.data.classes)
+    labels = list_written_labels(found.values())
+    if not labels or {*names} <= {*_simplify([*found])}:
+        return {}
+    if len(names) == len(found) == 1:  # binary masks use 1 or 255
+        return {names[0]: "|".join(labels)}
+    style = model.card["input"].get("masks", {})
+    form = "#{:06x}" if style.get("colours") else "{}"
+    values = list_label_values(style, model.data.classes, is_picture=True)[1:]
+    patterns = [*map(form.format, values)]
+    if {*patterns}.isdisjoint(labels):
+        problem = f"the masks have the labels {join_names(labels)}, not {join_names(patterns)}"
+        raise _refuse(problem, "give a scenario whose data.structures match them to the model's")
+    return dict(zip(names, patterns, strict=True))
 
 
 def _match_name(structure: str) -> str:

@@ -31,6 +31,8 @@ def detect_data_source(model: TrainedModel, path: Path, scratch: Path) -> DataSo
         raise DataError(codes.DATA_NOT_FOUND, "no such folder or file", where=str(path))
     use = _choose_source(model)
     targets = model.data.classes if model.task.answer_kind else ()
+    if use == "volumes" and model.card["input"]["unit"] == "grey":
+        return _find_picture_masks(path)
     if path.suffix.lower() == ".npz":
         return _make_source("npz", {"path": path, "targets": targets})
     if model.task.is_detector:
@@ -74,6 +76,12 @@ def _find_table(path: Path, targets: tuple[str, ...]) -> Path | None:
         return path
     tables = [file for suffix in TABLE_SUFFIXES for file in path.glob(f"*{suffix}") if targets]
     return _take_only([file for file in tables if {*targets} <= {*read_columns(file)}], path)
+
+
+def _find_picture_masks(path: Path) -> DataSource:
+    table = _find_table(path, ())
+    found = recognise_data(path.parent if table else path, LayoutHints(table, task="segmentation"))
+    return _make_source(found.use, {"path": found.path, **found.keys})
 
 
 def _find_boxes(path: Path, *, is_dicom: bool) -> DataSource:

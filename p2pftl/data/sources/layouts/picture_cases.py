@@ -11,12 +11,14 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.archives import explain_unsupported_file, is_folder
 from p2pftl.data.files import describe_file_by_position
-from p2pftl.data.findings import DataWarning, NotASliceError, WarningCollector
+from p2pftl.data.findings import DataWarning, NotASliceError, SkipReason, WarningCollector
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.npz_file import COUNT_CAP, is_npz, open_array, open_npz, read_array_shapes
 from p2pftl.data.patients import name_patient_by_path
 from p2pftl.data.sources.layouts.image_folder import (
+    MASK,
     is_image,
     list_parent_folder_names,
     normalise_path,
@@ -33,10 +35,12 @@ from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, list_cases
 from p2pftl.data.volumes.geometry import Shape
 from p2pftl.data.volumes.pictures import MIN_SIDE, ArrayRow, is_single_picture
+from p2pftl.data.volumes.volume_reader import VolumeFiles
 
 _MASK_ARRAY = re.compile(rf"{MASK_WORD.pattern}|y|gts|targets?")
 _IMAGE_ARRAY = re.compile(r"im(g|age)?s?|x|data|inputs?|cts?|scans?|slices?|volumes?|patches")
 _PATIENT_ARRAY = re.compile(r"patients?|subjects?|groups?|ids?")
+_OTHER_FILE = SkipReason(codes.UNREADABLE_IMAGE, "left out: neither pictures nor .npz files")
 _VAL_TRAINS = "the data have no part train, so the part val is used for training"
 
 
@@ -63,6 +67,28 @@ def list_picture_cases(path: str, table: str | None, notes: WarningCollector | N
         )
         raise notes.make_no_usable_data_error("picture with a mask", path, fix)
     return listing
+
+
+def list_pictures_to_segment(path: Path, notes: WarningCollector) -> list[VolumeFiles]:
+    """List the pictures in a folder or file, and count the masks and other files in `notes`."""
+    root = normalise_path(path)
+    files = list_table_paths(str(root)) if is_folder(root) else [root]
+    folders = list_parent_folder_names(root, filter(is_image, files))
+    wanted = pair_masks(folders, str(path)).masks or folders
+    notes.totals["files"] += len(files)
+    pictures = []
+    for number, file in enumerate(files, 1):
+        where = describe_file_by_position(path, number, len(files))
+        if file in wanted:
+            pictures.append(VolumeFiles(where, file))
+        elif is_npz(file):
+            with notes.skip_on_error("files"):
+                rows = list_array_rows(read_array_shapes(file, where), where)
+                pictures += [VolumeFiles(where, file, row=row) for row in rows]
+        else:
+            reason = MASK if is_image(file) else _OTHER_FILE
+            notes.reasons["files"] += explain_unsupported_file(file, reason)
+    return pictures
 
 
 def is_nnunet_folder(root: Path) -> bool:
