@@ -294,6 +294,7 @@ def plan(
         profiles=preview.profiles,
         wall_time=preview.wall_time,
     )
+    _print_fault_list(preview.federation.catalogue.fault_list)
     if preview.cache:
         print_text(preview.cache)
     if partition:
@@ -359,6 +360,7 @@ def new(
         print_text(f"found {starter.found}")
     for files in starter.left_out:
         print_text(f"left out {files}")
+    _print_fault_list(starter.fault_list)
     print_text(f"wrote {path}" + (f" and {starter.table}" if starter.table else ""))
     if starter.todo:
         print_text(f"to do: {starter.todo}")
@@ -540,6 +542,11 @@ def _find_run_to_resume(
             fix="p2pftl run --resume RUN, or with a scenario --out RUN",
         )
     return file, out, read_seed(out) if seed is None else seed
+
+
+def _print_fault_list(path: Path | None) -> None:
+    if path:
+        print_text(f"the faulty files are named in {path}")
 
 
 def _print_policy_files(scenario: "Scenario") -> None:

@@ -20,6 +20,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.files import (
     HIDDEN_PREFIXES,
+    check_is_downloaded,
     check_regular_file,
     is_text_file,
     list_files,
@@ -123,7 +124,9 @@ def open_file(path: Path, where: str, cap: int) -> BinaryIO:
             )
         if members[path].file_size > cap:
             raise too_large
-        return io.BytesIO(_read_member(zipped, members[path], where))
+        content = _read_member(zipped, members[path], where)
+        check_is_downloaded(content, where)
+        return io.BytesIO(content)
     if check_regular_file(path, where) > cap:
         raise too_large
     try:
@@ -131,6 +134,16 @@ def open_file(path: Path, where: str, cap: int) -> BinaryIO:
     except OSError as failure:
         problem = translate_os_error(failure, where)
     raise problem  # outside `except`, so that no file name is chained to it
+
+
+def measure_file(path: Path) -> int:
+    """Return the size in bytes of a file or zip member, or 0 if it is not accessible."""
+    with suppress(OSError, KeyError, DataError):
+        archive = find_archive(path)
+        if archive and archive != path:
+            return _open_archive(archive, "").members[path].file_size
+        return path.stat().st_size
+    return 0
 
 
 def read_file_change_signature(path: Path) -> tuple[int, ...]:
@@ -159,6 +172,7 @@ def _read_member(zipped: zipfile.ZipFile, member: zipfile.ZipInfo, where: str) -
 def _open_archive(archive: Path, where: str) -> _Directory:
     with suppress(Exception):
         return _read_directory(archive, read_file_change_signature(archive), os.getpid())
+    check_regular_file(archive, where)
     problem = "the zip file is damaged or cannot be read"
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=_FIX)
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import compress
+from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 import numpy as np
@@ -135,6 +136,8 @@ class Catalogue:
         is_colour: whether the images are to be read as RGB, see `DataSource.colour`
         objection: the reason for which differential privacy refuses this cohort, found by
             comparing its patients, or None. It has no effect on the samples.
+        fault_list: the file that names the files that were left out, or None. Only the terminal
+            shows this path.
 
     Raises:
         DataError: E333 if the name of a class or scanner holds control characters
@@ -153,6 +156,7 @@ class Catalogue:
     copy_groups: tuple[str, ...] = field(default=(), repr=False, compare=False, kw_only=True)
     input_facts: Mapping[str, object] = field(default_factory=dict)
     is_colour: bool = False
+    fault_list: Path | None = field(default=None, repr=False, compare=False, kw_only=True)
     objection: DataError | None = field(default=None, repr=False, compare=False, kw_only=True)
 
     def __post_init__(self) -> None:

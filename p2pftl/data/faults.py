@@ -24,7 +24,7 @@ class Fault:
 
     Attributes:
         file: the affected file or folder, if known
-        other_file: the file that `file` conflicts with, if any
+        other_file: the file that `file` conflicts with, or its first mask
     """
 
     error: DataError

@@ -7,6 +7,7 @@ import os
 import re
 import stat
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +18,8 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.cache_folder import get_cache_folder
 
 HIDDEN_PREFIXES = (".", "__MACOSX")
+LFS_POINTER = "the file is a Git LFS pointer, whose content was not downloaded"
+POINTER_CAP = 1024  # bytes, by the specification of Git LFS
 _TEXT_NAME = re.compile(r"(?i).*\.(csv|tsv|txt|md|xml|json|ya?ml)|license|readme|\w+sums")
 
 
@@ -105,7 +108,7 @@ def check_regular_file(path: Path, where: str) -> int:
     Pipes and devices are rejected, because opening them could block.
 
     Raises:
-        DataError: E301, E307 or E308
+        DataError: E301, E307 or E308; E330 for a Git LFS pointer
     """
     try:
         status = path.stat()
@@ -120,6 +123,9 @@ def check_regular_file(path: Path, where: str) -> int:
             )
     else:
         if stat.S_ISREG(status.st_mode):
+            if 0 < status.st_size < POINTER_CAP:
+                with suppress(OSError):  # the reader reports it
+                    check_is_downloaded(path.read_bytes(), where)
             return status.st_size
         problem = DataError(
             codes.NOT_A_REGULAR_FILE,
@@ -128,6 +134,13 @@ def check_regular_file(path: Path, where: str) -> int:
             fix="remove it, or give the path of a file",
         )
     raise problem
+
+
+def check_is_downloaded(content: bytes, where: str) -> None:
+    """Raise E330 if the content of a file is only the pointer that Git LFS leaves in its place."""
+    if content.startswith(b"version https://git-lfs.github.com/spec/"):
+        fix = "clone the data set's repository, and run `git lfs pull` in it"
+        raise DataError(codes.UNREADABLE_IMAGE, LFS_POINTER, where=where, fix=fix)
 
 
 def translate_os_error(failure: OSError, where: str) -> DataError:

@@ -117,6 +117,7 @@ class WarningCollector:
             raises them.
         save_fault_list: see `DecodeCache.save_fault_list`. By default no list is saved.
         totals: total number of items of each unit
+        skipped: the faults of files that only give a warning
     """
 
     broken: str = "skip"
@@ -127,6 +128,7 @@ class WarningCollector:
     )
     findings: list[DataWarning] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
+    skipped: list[Fault] = field(default_factory=list)
 
     def record_fault(
         self,
@@ -143,18 +145,25 @@ class WarningCollector:
         """
         if self.broken == "refuse" and not isinstance(error, NotASliceError):
             self.faults.append(Fault(error, file, other_file))
+        elif file:
+            self.skipped.append(Fault(error.with_traceback(None), file, other_file))
         problem = strip_file_specific_details(error.problem.removeprefix(_SET_ASIDE))
         self.reasons[unit] += [SkipReason(error.code, f"left out: {problem}")] * count
 
     @contextmanager
     def skip_on_error(
-        self, unit: Unit, count: int = 1, *, file: Path | None = None
+        self,
+        unit: Unit,
+        count: int = 1,
+        *,
+        file: Path | None = None,
+        other_file: Path | None = None,
     ) -> Iterator[None]:
         """Catch a `DataError` in the `with` block, and record the item as left out."""
         try:
             yield
         except DataError as error:
-            self.record_fault(unit, error, count, file=file)
+            self.record_fault(unit, error, count, file=file, other_file=other_file)
 
     def raise_collected_errors(self) -> None:
         """Raise one DataError for all collected errors, unless the scenario sets `broken: skip`.
@@ -168,6 +177,12 @@ class WarningCollector:
         if self.save_fault_list:
             list_file = self.save_fault_list(format_fault_list(self.faults))
         raise summarize_faults(self.faults, list_file)
+
+    def save_skipped_files(self) -> Path | None:
+        """Save the list of the files that were left out, and return its path if there is one."""
+        if not (self.skipped and self.save_fault_list):
+            return None
+        return self.save_fault_list(format_fault_list(self.skipped))
 
     def add_counted_warning(
         self, code: str, problem: str, count: int, total: int, unit: str

@@ -151,6 +151,8 @@ class FileSource(SiteSource):
 
     def _build_catalogue(self, listing: Listing, classes: tuple[str, ...]) -> Catalogue:
         catalogue = build_catalogue(listing, classes, "grey" if self.is_grey else "HU")
+        if not self.at_site:  # there the list would outlive the withdrawal of a patient
+            catalogue = replace(catalogue, fault_list=listing.notes.save_skipped_files())
         return group_near_copies(catalogue, [item.signature for item in listing.items], self)
 
     def _unify_names(self, listing: Listing) -> None:

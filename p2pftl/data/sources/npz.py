@@ -42,6 +42,7 @@ from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.listing import CopyRule, ListedItem, Listing, explain_missing_patients
 from p2pftl.data.volumes.signature import compute_volume_signature
+from p2pftl.reporting.results.suspicion import abbreviate_names
 
 ARCHIVE_PARTS = ("train", "val", "test")
 SIDE_CAP = 4096  # pixels
@@ -115,6 +116,13 @@ class Npz(FileSource):
         notes.totals["images"] = len(items)
         if all(item.row.split != "test" for item in items):
             notes.findings.append(_NO_PATIENTS)
+        blank = [
+            f"{part.name}_images[{row}]"
+            for part, own in zip(parts, found, strict=True)
+            for row in own.blank
+        ]
+        problem = f"are blank, and are used as published: {abbreviate_names(blank)}"
+        notes.add_counted_warning(codes.CONSTANT_IMAGE, problem, len(blank), len(items), "images")
         has_colours = any(facts.colourings.any() for facts in found)
         if has_colours != self.reads_colour:
             notes.findings.append(_MADE_GREY if has_colours else _LACKS_COLOUR)
@@ -210,11 +218,13 @@ class _PartFacts:
 
     Attributes:
         colourings: the `ColourCoverage` of a sample of the images; empty unless stored as RGB
+        blank: the rows in which every pixel has the same value
     """
 
     labels: npt.NDArray[np.int64]
     hashes: npt.NDArray[np.uint8]
     colourings: npt.NDArray[np.uint8] = field(default_factory=lambda: np.empty(0, np.uint8))
+    blank: tuple[int, ...] = ()
 
 
 def _is_colour_archive(parts: Sequence[_PartFacts]) -> bool:
@@ -285,14 +295,17 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
             is_rgb = len(stored) == 3 and not self.slices
             examined = _choose_colour_sample(shape[0]) if is_rgb else set()
             colourings = []
+            blank = []
             for row in range(shape[0]):
                 image = np.frombuffer(stream.read(math.prod(stored)), np.uint8).reshape(stored)
                 signatures[row] = np.frombuffer(self._compute_signature(image), np.uint8)
                 hashes[row] = np.frombuffer(hash_pixels(image), np.uint8)
                 images[row] = [*map(self._resize, image)] if self.slices else self._resize(image)
+                if not np.ptp(image):
+                    blank.append(row)
                 if row in examined:
                     colourings.append(classify_colour_coverage(Image.fromarray(image)))
-        facts = _PartFacts(labels, hashes, np.array(colourings, np.uint8))
+        facts = _PartFacts(labels, hashes, np.array(colourings, np.uint8), tuple(blank))
         return DecodedItem(facts, {"images": images, "signatures": signatures})
 
     def _compute_signature(self, image: npt.NDArray[np.uint8]) -> bytes:

@@ -41,7 +41,14 @@ from p2pftl.data.volumes.case_reader import (
     find_case_files,
     find_picture_files,
 )
-from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, SiteKind, list_cases
+from p2pftl.data.volumes.cases import (
+    NNUNET_FILE,
+    Case,
+    CaseList,
+    SiteKind,
+    check_has_mask,
+    list_cases,
+)
 from p2pftl.data.volumes.cohort import Nesting, VolumeCohort
 from p2pftl.data.volumes.formats import get_suffix
 from p2pftl.data.volumes.mask_style import SUFFIXES, MaskStyle, declare_mask_style
@@ -391,6 +398,7 @@ class Volumes(VolumeSource):
         for index, case in enumerate(listing.cases):
             with finder.notes.skip_on_error("cases", file=case.image):
                 _check_names(case, tuple(decoder.patterns))
+                check_has_mask(case)
                 if files := find_files(case, finder):
                     found.append((index, case, files))
         volumes = [files for _, _, files in found]

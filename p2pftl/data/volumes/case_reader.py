@@ -17,7 +17,7 @@ from p2pftl.data.cache.decode_cache import DecodedItem
 from p2pftl.data.cohort import Window
 from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.volumes.accounts import Account, VoxelOutcome
-from p2pftl.data.volumes.cases import NNUNET_FILE, Case
+from p2pftl.data.volumes.cases import NNUNET_FILE, Case, make_missing_mask_error
 from p2pftl.data.volumes.cohort import OriginalMasks
 from p2pftl.data.volumes.dicom_masks import (
     check_mask_references_series,
@@ -94,12 +94,7 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
         if kind.name in MASK_KINDS and path != volumes[0].file
     }
     if not mask_files:
-        raise DataError(
-            codes.MISSING_MASK,
-            "the case has no mask (no segmentation was found for this CT volume)",
-            where=case.where,
-            fix="add a NIfTI, MHA, NRRD, RTSTRUCT or DICOM SEG file, or leave this volume out",
-        )
+        raise make_missing_mask_error(case.where)
     return replace(
         volumes[0],
         channel=case.channel,

@@ -173,9 +173,25 @@ def list_cases(
     return CaseList(tuple(cases))
 
 
+def make_missing_mask_error(where: str) -> DataError:
+    """Build the error E343 for a volume or picture that has no mask."""
+    fix = "add its mask, which is empty if it shows no structure, or leave the case out"
+    return DataError(codes.MISSING_MASK, "the case has no mask", where=where, fix=fix)
+
+
+def check_has_mask(case: Case) -> None:
+    """Raise E343 if the image of a case exists, but none of its masks does."""
+    if os.path.exists(case.image) and not any(
+        os.path.lexists(m) or find_archive(m) for m in case.masks
+    ):
+        raise make_missing_mask_error(case.where)
+
+
 def _parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) -> Case:
     """Convert line `number` of a table to a case, or raise E334."""
     where = f"{table}:{number}"
+    if cells["image"] and not cells["mask"]:
+        raise make_missing_mask_error(where)
     image, mask = (resolve_cell_path(cells[key], root, where) for key in ("image", "mask"))
     # Semicolons separate several masks, unless the whole cell is an existing path.
     parts = [cells["mask"]] if os.path.lexists(mask) else cells["mask"].split(";")

@@ -175,7 +175,12 @@ class VolumeFinder(FolderReader):
         used = {}
         for k, (volume, result) in enumerate(zip(volumes, results, strict=True)):
             unit: Unit = "slices" if volume.slices else "files"
-            with self.notes.skip_on_error(unit, len(volume.slices) or 1, file=volume.paths[0]):
+            with self.notes.skip_on_error(
+                unit,
+                len(volume.slices) or 1,
+                file=volume.paths[0],
+                other_file=next(iter(volume.masks), None),
+            ):
                 facts = raise_if_error(result)
                 doubts = check_intensity_scale(
                     facts.scale,

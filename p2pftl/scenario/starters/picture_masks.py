@@ -16,14 +16,14 @@ from p2pftl.data.cohort import Sample
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.sources.layouts.picture_cases import list_picture_cases
 from p2pftl.data.sources.table_patients import unify_sample_patients
-from p2pftl.data.volumes.cases import Case
+from p2pftl.data.volumes.cases import Case, check_has_mask
 from p2pftl.data.volumes.picture_masks import parse_label, read_picture_mask
 from p2pftl.data.volumes.pictures import read_picture
 from p2pftl.scenario.starters.pictures import describe_origins
 from p2pftl.scenario.starters.recognised_data import (
     RecognisedData,
+    add_faults_of_listing,
     sample_evenly,
-    summarize_exclusion_reasons,
 )
 
 SAMPLED_MASKS = 300  # most slices show only some of the structures
@@ -40,6 +40,9 @@ def describe_picture_masks(path: Path, table: Path | None = None) -> RecognisedD
     notes = WarningCollector()
     listing = list_picture_cases(str(path), str(table) if table else None, notes)
     cases = listing.cases
+    for case in cases:
+        with notes.skip_on_error("cases", file=case.image):
+            check_has_mask(case)
     keys: dict[str, object] = {"manifest": table} if table else {}
     keys["pictures"] = True
     count = len(listing.labels)
@@ -51,7 +54,7 @@ def describe_picture_masks(path: Path, table: Path | None = None) -> RecognisedD
     if listing.names_patients:
         origins = unify_sample_patients(origins)
     found = f"{format_count(len(cases), 'image')} with masks of {format_count(count, 'structure')}"
-    return RecognisedData(
+    data = RecognisedData(
         "volumes",
         found + describe_origins(origins, listing.names_patients),
         path,
@@ -59,8 +62,9 @@ def describe_picture_masks(path: Path, table: Path | None = None) -> RecognisedD
         keys | _choose_window(cases),
         origins=origins,
         has_patients=listing.names_patients,
-        left_out=summarize_exclusion_reasons(notes.reasons["lines"], "table line"),
+        images=[case.image for case in cases if not case.row],
     )
+    return add_faults_of_listing(data, notes)
 
 
 def _name_structures_by_paths(cases: Sequence[Case]) -> dict[str, str]:

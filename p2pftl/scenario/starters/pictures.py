@@ -115,7 +115,7 @@ def describe_pictures(root: Path, files: Sequence[Path], hints: LayoutHints) -> 
         left_out.append(f"{format_count(others, 'file')}: not a supported image format")
     keys = {**data.keys, **_choose_window(sample)}
     side = max((max(image.size) for image in sample), default=0)
-    return replace(data, keys=keys, left_out=left_out, image_side=side)
+    return replace(data, keys=keys, left_out=left_out, image_side=side, images=[*folder.images])
 
 
 def _decode_sample(images: Sequence[Path]) -> list[ImageMetadata]:

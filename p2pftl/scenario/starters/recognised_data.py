@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TypeVar
 
+from p2pftl.core import codes
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Sample
-from p2pftl.data.findings import SkipReason
+from p2pftl.data.faults import Fault
+from p2pftl.data.findings import SkipReason, WarningCollector
 
 Item = TypeVar("Item")
 Row = Mapping[str, str]
@@ -33,6 +35,8 @@ class RecognisedData:
         has_large_boxes: whether the findings are so large that a detector learns from whole images
         boxed_slices: the number of DICOM slices with a box
         note: advice on another way to read the data, or ""
+        images: the files of the images or volumes, without their masks
+        faults: the files that are known to be faulty, which `left_out` does not count
     """
 
     use: str
@@ -49,6 +53,8 @@ class RecognisedData:
     has_large_boxes: bool = False
     boxed_slices: int = 0
     note: str = ""
+    images: Sequence[Path] = field(default=(), repr=False)
+    faults: Sequence[Fault] = ()
 
 
 def sample_evenly(items: Sequence[Item], count: int) -> Sequence[Item]:
@@ -63,3 +69,10 @@ def summarize_exclusion_reasons(reasons: Iterable[SkipReason], noun: str = "imag
         f"{format_count(count, noun)}: {reason.text.removeprefix('left out: ')}"
         for reason, count in Counter(reasons).items()
     ]
+
+
+def add_faults_of_listing(data: RecognisedData, notes: WarningCollector) -> RecognisedData:
+    """Add the cases without a mask and the counts of other faulty table lines to a description."""
+    lines = [reason for reason in notes.reasons["lines"] if reason.code != codes.MISSING_MASK]
+    faults = [fault for fault in notes.skipped if fault.error.code == codes.MISSING_MASK]
+    return replace(data, left_out=summarize_exclusion_reasons(lines, "table line"), faults=faults)

@@ -12,6 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 
 from p2pftl.core import codes
@@ -46,8 +47,10 @@ from p2pftl.data.tables import read_table
 from p2pftl.data.volumes.cases import (
     UNKNOWN_SITE,
     Case,
+    check_has_mask,
     is_totalsegmentator,
     list_cases,
+    make_missing_mask_error,
 )
 from p2pftl.data.volumes.dicom_masks import list_structure_names
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
@@ -57,13 +60,14 @@ from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.scales import SHIFTED, guess_intensity_scale
 from p2pftl.data.volumes.volume_finder import IMAGE_NAME, VOLUME_FILE, VolumeFinder
 from p2pftl.scenario.starters.arrays import describe_archive
+from p2pftl.scenario.starters.faulty_files import find_blank_images, find_lfs_pointers
 from p2pftl.scenario.starters.picture_masks import describe_picture_masks
 from p2pftl.scenario.starters.pictures import LayoutHints, describe_pictures
 from p2pftl.scenario.starters.recognised_data import (
     RecognisedData,
     Row,
+    add_faults_of_listing,
     sample_evenly,
-    summarize_exclusion_reasons,
 )
 
 SAMPLED_FILES = 200  # DICOM headers that are read
@@ -90,10 +94,20 @@ def recognise_data(folder: Path, hints: LayoutHints) -> RecognisedData:
     root = Path(os.path.normpath(folder.expanduser()))
     if is_npz(root):
         return describe_archive(root, str(folder))
+    files = [Path(os.path.normpath(file)) for file in list_files_and_zip_members(root)]
+    pointers = find_lfs_pointers(files, str(folder))
+    data = _recognise_files(folder, root, files, hints)
+    blank = find_blank_images(data.images, str(folder))
+    return replace(data, faults=[*data.faults, *pointers, *blank])
+
+
+def _recognise_files(
+    folder: Path, root: Path, files: Sequence[Path], hints: LayoutHints
+) -> RecognisedData:
+    """Describe the files in `root`, which is the normalised form of the user's `folder`."""
     # Try segmentation layouts first, because they may mix DICOM and NIfTI files.
     if is_totalsegmentator(root):
         return _describe_totalsegmentator(root)
-    files = [Path(os.path.normpath(file)) for file in list_files_and_zip_members(root)]
     if is_nnunet_folder(root):
         if any(map(is_image, root.glob("labelsTr/*"))):
             return describe_picture_masks(root)
@@ -126,7 +140,7 @@ def recognise_data(folder: Path, hints: LayoutHints) -> RecognisedData:
     headers = _read_headers(images) if images is slices else []
     use = "dicom" if images is slices else "labelled_volumes"
     patients = _count_patients(headers) if images is slices else len(images)
-    data = RecognisedData(use, found, base, patients)
+    data = RecognisedData(use, found, base, patients, images=images)
     if images is slices and not headers:
         problem = f"the folder contains {found}, but no readable CT slice"
         fix = "give a folder of CT series"
@@ -299,13 +313,8 @@ def _find_label_table(
             patients = named or (data.patients if headers else len(rows))
             data = replace(data, has_patients=bool(named) or len(rows) < covered, origins=origins)
             data = replace(data, found=found, path=base, patients=patients, keys=keys)
-            return _count_faulty_lines(data, notes)
+            return add_faults_of_listing(data, notes)
     return None
-
-
-def _count_faulty_lines(data: RecognisedData, notes: WarningCollector) -> RecognisedData:
-    """Add the counts of its table's faulty lines to a description."""
-    return replace(data, left_out=summarize_exclusion_reasons(notes.reasons["lines"], "table line"))
 
 
 def _choose_volume_window(use: str, images: Sequence[Path]) -> dict[str, object]:
@@ -457,7 +466,8 @@ def _has_masks_by_patient(base: Path) -> bool:
     """Return whether a folder seems to hold one subfolder per patient, with volume and masks."""
     with suppress(DataError):
         cases = list_cases(str(base), None).cases
-        return sum(map(_has_volume_and_masks, cases[:3])) >= 2  # one case may be damaged
+        complete = filter(_has_volume_and_masks, cases[:SAMPLED_CASES])  # some may lack masks
+        return len([*islice(complete, 2)]) == 2
     return False
 
 
@@ -501,7 +511,13 @@ def _pair_masks(base: Path, volume_files: Iterable[Path]) -> list[Row]:
         role = "mask" if any(map(MASK_WORD.fullmatch, words)) else "image"
         groups[tuple(key)].append((role, path))
     pairs = (sorted(group) for group in groups.values())
-    return [dict(pair) for pair in pairs if [role for role, _ in pair] == ["image", "mask"]]
+    # A volume without a mask keeps its line, so that the plan counts it too.
+    rows: list[Row] = [
+        {"image": "", "mask": "", **dict(pair)}
+        for pair in pairs
+        if [role for role, _ in pair] in (["image", "mask"], ["image"])
+    ]
+    return rows if any(row["mask"] for row in rows) else []
 
 
 def _describe_masks(
@@ -512,11 +528,18 @@ def _describe_masks(
     labels: Mapping[str, object] = {}
     notes = WarningCollector()
     if pairs:
-        cases = [Case(str(base), base / p["image"], base / p["mask"], p["image"]) for p in pairs]
+        cases = [
+            Case(str(base), base / p["image"], base / p["mask"], p["image"])
+            for p in pairs
+            if p["mask"]
+        ]
+        for image in (base / pair["image"] for pair in pairs if not pair["mask"]):
+            notes.record_fault("cases", make_missing_mask_error(str(base)), file=image)
     else:
         listing = list_cases(str(base), str(table) if table else None, notes=notes)
         cases = list(listing.cases)
         labels = listing.labels
+    _record_missing_masks(cases, notes)
     sampled = sample_evenly(cases, SAMPLED_CASES)
     if labels:
         names = list(labels)
@@ -539,8 +562,21 @@ def _describe_masks(
     )
     origins = unify_sample_patients(_list_origins(cases))
     patients = len({one.patient for one in origins})
-    data = RecognisedData("volumes", found, base, patients, keys, pairs, origins=origins)
-    return _count_faulty_lines(data, notes)
+    images = [file for case in cases for file in _list_volume_files(case.image)]
+    data = RecognisedData(
+        "volumes", found, base, patients, keys, pairs, origins=origins, images=images
+    )
+    return add_faults_of_listing(data, notes)
+
+
+def _record_missing_masks(cases: Iterable[Case], notes: WarningCollector) -> None:
+    """Record the cases without a mask. DICOM folders would take too long, and await the plan."""
+    for case in cases:
+        with notes.skip_on_error("cases", file=case.image):
+            check_has_mask(case)
+            has_volume_file = any(map(is_volume_file, _list_volume_files(case.image)))
+            if has_volume_file and not _select_masks(case):
+                raise make_missing_mask_error(case.where)
 
 
 def _list_origins(cases: Iterable[Case]) -> list[Sample]:
@@ -551,11 +587,12 @@ def _describe_totalsegmentator(root: Path) -> RecognisedData:
     """Return a `volumes` source for TotalSegmentator, with a twin per large institute."""
     notes = WarningCollector()
     listing = list_cases(str(root), None, notes=notes)
+    _record_missing_masks(listing.cases, notes)
     found = (
         f"{format_count(len(listing.cases), 'volume')} with masks of"
         f" {format_count(len(listing.structures), 'structure')}, in TotalSegmentator's layout"
     )
-    data = _count_faulty_lines(RecognisedData("volumes", found, root, len(listing.cases)), notes)
+    data = add_faults_of_listing(RecognisedData("volumes", found, root, len(listing.cases)), notes)
     sites = {case.site for case in listing.cases} - {*listing.find_small_sites(), UNKNOWN_SITE}
     if len(sites) < 2:
         return data

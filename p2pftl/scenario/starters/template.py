@@ -27,6 +27,7 @@ from p2pftl.data.tables import read_table
 from p2pftl.scenario.load import VARIABLE_PATTERN
 from p2pftl.scenario.schema import NAME_PATTERN
 from p2pftl.scenario.starters.column_hints import suggest_columns
+from p2pftl.scenario.starters.faulty_files import count_faults, save_faults
 from p2pftl.scenario.starters.pictures import LayoutHints
 from p2pftl.scenario.starters.recognised_data import RecognisedData
 from p2pftl.scenario.starters.recognition import recognise_data
@@ -103,6 +104,7 @@ class StarterScenario:
         note: an assumption that the user should check, "" if there is none
         install: the command that installs missing packages for the pretrained model, or ""
         left_out: counted phrases for the files of the data folder that will not be read
+        fault_list: the file that names the faulty files, if any were found
     """
 
     path: Path
@@ -113,6 +115,7 @@ class StarterScenario:
     install: str = ""
     method: str = "gossip"
     left_out: tuple[str, ...] = ()
+    fault_list: Path | None = None
 
 
 @dataclass(frozen=True)
@@ -192,7 +195,8 @@ def write_starter_scenario(
         note,
         install,
         _choose_method(found),
-        tuple(found.left_out),
+        (*found.left_out, *count_faults(found.faults)),
+        save_faults(found.faults, found.path),
     )
 
 

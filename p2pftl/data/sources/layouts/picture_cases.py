@@ -32,7 +32,13 @@ from p2pftl.data.sources.layouts.names import (
     map_names_to_splits,
 )
 from p2pftl.data.tables import TABLE_SUFFIXES
-from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, list_cases
+from p2pftl.data.volumes.cases import (
+    NNUNET_FILE,
+    Case,
+    CaseList,
+    list_cases,
+    make_missing_mask_error,
+)
 from p2pftl.data.volumes.geometry import Shape
 from p2pftl.data.volumes.pictures import MIN_SIDE, ArrayRow, is_single_picture
 from p2pftl.data.volumes.volume_reader import VolumeFiles
@@ -148,7 +154,7 @@ def _list_archive(file: Path, where: str, name: str, notes: WarningCollector) ->
     for number, row in enumerate(rows, 1):
         place = f"{where}: picture {number} of {len(rows)}"
         if not row.masks:
-            _record_missing_mask(file, place, notes)
+            notes.record_fault("cases", make_missing_mask_error(place), file=file)
             continue
         split = find_matching_word(row.images, SPLIT_WORD)
         split = split or find_split_in_path(Path(name.removesuffix(file.suffix)).parts)
@@ -209,7 +215,7 @@ def _pair_files(
     cases = []
     for image, masks in pairs.masks.items():
         if not masks:
-            _record_missing_mask(image, places[image], notes)
+            notes.record_fault("cases", make_missing_mask_error(places[image]), file=image)
             continue
         split = next(filter(None, map(splits.get, reversed(folders[image]))), "")
         if split != find_split_in_path(folders[image]):
@@ -221,12 +227,6 @@ def _pair_files(
         error = NotASliceError(codes.MISSING_MASK, "the mask has no image", where=places[mask])
         notes.record_fault("cases", error, file=mask)
     return CaseList(tuple(cases), guess=guess)
-
-
-def _record_missing_mask(image: Path, where: str, notes: WarningCollector) -> None:
-    fix = "add a mask, which is all black if the picture shows no structure"
-    error = DataError(codes.MISSING_MASK, "the case has no mask", where=where, fix=fix)
-    notes.record_fault("cases", error, file=image)
 
 
 def _name_masks(case: Case) -> Case:
