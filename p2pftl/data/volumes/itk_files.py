@@ -7,6 +7,7 @@ import mmap
 import os
 import re
 import tempfile
+import zlib
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,7 +28,7 @@ _HEADER_CAP = 2**20  # bytes
 _VOXEL_CAP = 2**31
 _META_KEY = b"ElementDataFile"
 # ITK gives a meaning to LIST, to % and to a leading - or ~.
-_PLAIN_NAME = re.compile(r"(?!LIST)\w[\w .,+()-]{0,200}")
+_PLAIN_NAME = re.compile(r"(?!(SKIP)?LIST)\w[\w .,+()-]{0,200}")
 
 
 class ItkVolume(NamedTuple):
@@ -73,12 +74,12 @@ def read_itk_file(path: Path, where: str) -> ItkVolume:
     reader.SetImageIO(_READERS[path.suffix.lower()])  # the format whose header was checked
     if reader.GetImageIO() == _META:
         _check_single_reference(path, where)
-    with suppress(RuntimeError, TypeError, ValueError):  # ITK's messages contain the path
+    with suppress(RuntimeError, TypeError, ValueError, OSError, zlib.error):  # they name the path
         reader.SetFileName(os.path.abspath(path))
         reader.ReadImageInformation()
         shape = reader.GetSize()[::-1]
         count = math.prod(shape) * reader.GetNumberOfComponents()
-        if len(shape) == 3 and max(shape) <= SIDE_CAP and count <= _VOXEL_CAP:
+        if len(shape) == 3 and max(shape) <= SIDE_CAP and count <= _VOXEL_CAP and _is_intact(path):
             image = reader.Execute()
             voxels = np.moveaxis(itk.GetArrayFromImage(image).reshape(*shape, -1), -1, 0)
             affine = _read_affine(image)
@@ -107,6 +108,24 @@ def encode_itk_files(voxels: Array, affine: Affine, name: str) -> dict[str, byte
     with tempfile.TemporaryDirectory() as folder:
         itk.WriteImage(image, os.path.join(folder, name), useCompression=True)
         return {file.name: file.read_bytes() for file in Path(folder).iterdir()}
+
+
+def _is_intact(path: Path) -> bool:
+    """Return whether compressed voxels match their checksum, which ITK does not verify."""
+    with path.open("rb") as file:
+        start = file.read(_HEADER_CAP)
+    is_meta = _READERS[path.suffix.lower()] == _META
+    end = re.search(_META_KEY + rb".*\n" if is_meta else rb"\n\r?\n", start)
+    header = start[: end.end()] if end else start
+    if not re.search(rb"(?im)^(CompressedData *= *[T1]|encoding: *gz)", header):
+        return True
+    detached = list_detached_files(path)
+    stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # accepts zlib and gzip
+    with (detached[0] if detached else path).open("rb") as file:
+        file.seek(0 if detached else len(header))
+        while not stream.eof and (chunk := file.read(2**14)):
+            stream.decompress(chunk)
+    return stream.eof
 
 
 def _read_affine(image: Any) -> Affine:
