@@ -1,0 +1,219 @@
+"""Pictures with masks, from `p2pftl new` to the cohort."""
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from p2pftl.core.errors import DataError
+from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.volumes import Volumes
+from p2pftl.scenario.starters.template import write_starter_scenario
+from tests.support.data.mask_pictures import (
+    COLOURS,
+    COUNT,
+    make_picture,
+    save,
+    start_source,
+    with_palette,
+    write_pictures,
+)
+
+PIXELS, MASKS = map(np.stack, zip(*map(make_picture, range(COUNT)), strict=True))
+
+
+def read(source: Volumes) -> Any:
+    source = replace(source, spacing=None, broken="refuse")
+    return source.read(source.list_samples({}, 0).samples)
+
+
+def make_source(path: Path, **keys: Any) -> Volumes:
+    return Volumes(path=str(path), pictures=True, structures={"a": "1", "b": "2"}, **keys)
+
+
+@pytest.mark.parametrize(
+    ("image", "mask"),
+    [
+        ("images/{}.png", "masks/{}.png"),
+        ("set with masks/frames/{}.tif", "set with masks/Ground Truth/{}.png"),
+        ("{}.png", "{}_mask.png"),
+        ("img_{}.png", "mask_{}.png"),
+        ("CXR_png/a_{}.png", "masks/a_{}_mask.png"),
+        ("2d_images/ID_{}.tif", "2d_masks/ID_{}.tif"),
+        ("train_images/{}.png", "train_labels/{}.png"),
+        ("case{}/image.png", "case{}/mask.png"),
+        ("case{}/image.png", "case{}/{name}.png"),
+        ("patient{half}/images/{rest}.png", "patient{half}/masks/{rest}.png"),
+        ("images/p{half}/{rest}.png", "masks/p{half}/{rest}.png"),
+        ("images/{}.png", "masks/{name}/{}.png"),
+        ("images/{}.png", "{name} masks/{}.png"),
+        ("images/{}.png", "{name}/{}.png"),
+        ("images/{}.png", "masks/{}_{name}.png"),
+        ("{}.png", "{}_{name}_mask.png"),
+    ],
+)
+def test_each_layout_pairs_pictures_with_their_own_masks(
+    tmp_path: Path, image: str, mask: str
+) -> None:
+    cohort = read(start_source(write_pictures(tmp_path / "data", image, mask)))
+    np.testing.assert_array_equal(np.concatenate(cohort.volumes), PIXELS)
+    np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS)
+    assert cohort.structures == (("kidney", "liver") if "name" in mask else ("label 1", "label 2"))
+
+
+def shuffle_palette(mask: Any) -> Image.Image:
+    order = np.random.default_rng(mask.sum()).permutation(3).astype(np.uint8)
+    return with_palette(order[mask], COLOURS[order.argsort()])
+
+
+@pytest.mark.parametrize(
+    ("suffix", "encode", "errors"),
+    [
+        ("png", lambda mask: mask * 127, 0),
+        ("png", lambda mask: mask.astype(np.uint16) * 1000, 0),
+        ("png", lambda mask: np.dstack([mask] * 3), 0),
+        ("png", lambda mask: mask.repeat(2, 0).repeat(2, 1), 0),
+        ("png", with_palette, 0),
+        ("png", shuffle_palette, 0),
+        ("png", COLOURS.__getitem__, 0),
+        ("png", lambda mask: Image.fromarray(mask * 127).resize((144, 120)), 0.005),
+        ("jpg", lambda mask: mask * 127, 0),
+        ("jpg", COLOURS.__getitem__, 0.02),
+    ],
+)
+def test_each_encoding_gives_the_drawn_labels(
+    tmp_path: Path, suffix: str, encode: Any, errors: float
+) -> None:
+    cohort = read(
+        start_source(write_pictures(tmp_path / "data", mask="masks/{}." + suffix, encode=encode))
+    )
+    assert len(cohort.structures) == 2
+    assert np.mean(np.concatenate(cohort.masks) != MASKS) <= errors
+
+
+def test_zip_file_and_table_give_the_same_masks(tmp_path: Path) -> None:
+    data = write_pictures(tmp_path / "data", "a/{}.png", "b/x{}.png")
+    lines = [f"a/{k}.png,b/x{k}.png,p{k // 2}\n" for k in range(COUNT)]
+    (data / "cases.csv").write_text("image,mask,patient\n" + "".join(lines))
+    packed = shutil.make_archive(str(tmp_path / "set"), "zip", write_pictures(tmp_path / "loose"))
+    for path, group, patients in ((data, "patient", 4), (Path(packed), "image", COUNT)):
+        source = start_source(path)
+        np.testing.assert_array_equal(np.concatenate(read(source).masks), MASKS)
+        catalogue = source.list_samples({}, 0)
+        assert (catalogue.group, catalogue.unit) == (group, "grey")
+        assert len({sample.patient for sample in catalogue.samples}) == patients
+
+
+@pytest.mark.parametrize(
+    ("images", "masks", "pixels"),
+    [
+        ("{}_images", "{}_masks", PIXELS),
+        ("X_{}", "y_{}", PIXELS[..., None] / 255),
+        ("{}_imgs", "{}_labels", PIXELS[:, None].repeat(3, 1)),
+    ],
+)
+def test_archive_without_train_trains_on_val(
+    tmp_path: Path, images: str, masks: str, pixels: Any
+) -> None:
+    arrays = {}
+    for part, rows in (("val", slice(6)), ("test", slice(6, None))):
+        arrays[images.format(part)] = pixels[rows]
+        arrays[masks.format(part)] = MASKS[rows]
+        arrays[f"{part}_patients"] = np.arange(COUNT)[rows] // 2
+    np.savez(tmp_path / "set.npz", **arrays)
+    for is_private in (False, True):
+        source = replace(start_source(tmp_path / "set.npz"), independent_patients=is_private)
+        catalogue = source.list_samples({}, 0)
+        assert catalogue.objection is None
+        assert [sample.split for sample in catalogue.samples] == ["train"] * 6 + ["test"] * 2
+        assert len({sample.patient for sample in catalogue.samples}) == 4
+        np.testing.assert_array_equal(np.concatenate(read(source).volumes), PIXELS)
+
+
+def test_16_bit_pages_keep_their_values_and_need_a_window(tmp_path: Path) -> None:
+    deep = PIXELS.astype(np.uint16) * 200
+    for folder, array in (("images", deep), ("masks", MASKS)):
+        for k in range(0, COUNT, 2):
+            pages = [Image.fromarray(array[k + 1])]
+            save(tmp_path / f"data/{folder}/{k}.tif", array[k], save_all=True, append_images=pages)
+    cohort = read(start_source(tmp_path / "data"))
+    np.testing.assert_array_equal(np.concatenate(cohort.volumes), deep)
+    np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS)
+    with pytest.raises(DataError, match="E330"):
+        read(make_source(tmp_path / "data"))
+
+
+def test_empty_mask_means_absent_and_spacing_counts_pixels(tmp_path: Path) -> None:
+    write_pictures(tmp_path)
+    save(tmp_path / "images/0.png", PIXELS[0, :20])
+    save(tmp_path / "masks/0.png", 0 * MASKS[0, :20])
+    source = make_source(tmp_path, spacing=(1, 2, 2))
+    cohort = source.read(source.list_samples({}, 0).samples)
+    assert [volume.shape for volume in cohort.volumes[:2]] == [(1, 10, 24), (1, 20, 24)]
+    assert cohort.contoured.all()
+    assert cohort.window == (127.5, 255)
+    assert not source.can_rescan
+
+
+def test_transposed_mask_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="E342"):
+        read(make_source(write_pictures(tmp_path, encode=np.transpose)))
+
+
+def test_pictures_without_their_key_are_refused_with_its_name(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"data\.pictures"):
+        read(replace(make_source(write_pictures(tmp_path)), pictures=False))
+
+
+def test_classes_with_masks_are_segmented_only_on_request(tmp_path: Path) -> None:
+    data = write_pictures(tmp_path / "data", "{half}/{}.png", "{half}/{}_mask.png")
+    (data / "0").rename(data / "benign")
+    (data / "1").rename(data / "malignant")
+    assert "--labels" in write_starter_scenario(str(tmp_path / "a"), data=data).note
+    assert isinstance(start_source(data), Images)
+    np.testing.assert_array_equal(
+        np.concatenate(read(start_source(data, labels=data)).masks), MASKS
+    )
+
+
+@pytest.mark.parametrize(
+    "layout", ["p{half}/ROLE/{rest}.png", "ROLE/p{half}/{rest}.png", "p{half}_ROLE/{rest}.png"]
+)
+def test_mask_without_its_picture_is_not_given_to_another_patient(
+    tmp_path: Path, layout: str
+) -> None:
+    images = layout.replace("ROLE", "images")
+    write_pictures(tmp_path, images, layout.replace("ROLE", "masks"))
+    (tmp_path / images.format(half=0, rest=0)).unlink()
+    cohort = read(make_source(tmp_path, independent_patients=True))
+    np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS[1:])
+
+
+def test_with_privacy_one_picture_cannot_take_the_mask_of_another(tmp_path: Path) -> None:
+    write_pictures(tmp_path, "other/{}.png")
+    save(tmp_path / "images/0.png", make_picture(99)[0])
+    with pytest.raises(DataError, match="E165"):
+        make_source(tmp_path, independent_patients=True, broken="skip").list_samples({}, 0)
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_one_mask_changes_the_model_card_only_without_privacy(
+    tmp_path: Path, is_private: bool
+) -> None:
+    source = make_source(write_pictures(tmp_path), independent_patients=is_private)
+    before = source.list_samples({}, 0)
+    save(tmp_path / "masks/0.png", with_palette(MASKS[0]))
+    assert before.objection is None
+    assert (source.list_samples({}, 0).input_facts == before.input_facts) == is_private
+
+
+def test_site_recognises_a_picture_that_it_has_classified(tmp_path: Path) -> None:
+    write_pictures(tmp_path, "a/{}.png", "a/{}_mask.png")
+    classified = Images(path=str(tmp_path), classes=("a", "b"), at_site=True).list_samples({}, 0)
+    assert (
+        make_source(tmp_path, at_site=True).list_samples({}, 0).identities == classified.identities
+    )
