@@ -20,7 +20,7 @@ from p2pftl.core.events.facts import (
     TopologyInfo,
 )
 from p2pftl.core.params import ParameterLayout
-from p2pftl.core.plugins.policy_files import find_policy_files
+from p2pftl.core.plugins.policy_files import attach_policy_files, find_policy_files
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.data.bags import MEAN_POOLING
@@ -519,16 +519,16 @@ def build_plan_from_federation(
         P2pftlError: the network cannot be trained as the scenario specifies
     """
     scenario = federation.scenario
-    network: NetworkInfo = run_with_torch(
-        partial(
-            inspect_network,
-            scenario.task,
-            federation.data_shape,
-            scenario.learner_extension,
-            scenario.compute,
-            scenario.training,
-        )
+    inspect = partial(
+        inspect_network,
+        scenario.task,
+        federation.data_shape,
+        scenario.learner_extension,
+        scenario.compute,
+        scenario.training,
     )
+    policies = replace(scenario, sinks=(), files=frozenset())
+    network: NetworkInfo = run_with_torch(attach_policy_files(inspect, policies))
     devices = (
         run_with_torch(partial(describe_devices, scenario.device, dict(federation.scanners)))
         if scenario.device

@@ -18,17 +18,20 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
 from importlib.abc import SourceLoader
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_loader
 from pathlib import Path
 from types import ModuleType
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, describe_os_error, suggest_name
 from p2pftl.core.utils.optional import suggest_install
+
+T = TypeVar("T")
 
 CODE_FOLDER = "code"
 """Folder beside a resolved scenario with copies of the policy files that it names."""
@@ -168,6 +171,15 @@ def find_policy_files(value: object) -> frozenset[PolicyFile]:
     elif dataclasses.is_dataclass(value):
         parts = (getattr(value, item.name) for item in dataclasses.fields(value))
     return frozenset([file] if file else []).union(*map(find_policy_files, parts))
+
+
+def attach_policy_files(function: Callable[[], T], value: object) -> Callable[[], T]:
+    """Wrap a function so that unpickling it first imports the policy files that `value` needs."""
+    return partial(_call_after_import, find_policy_files(value), function)
+
+
+def _call_after_import(files: frozenset[PolicyFile], function: Callable[[], T]) -> T:
+    return function()
 
 
 def format_reference(policy: object) -> str:

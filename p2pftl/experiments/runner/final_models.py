@@ -15,6 +15,7 @@ import numpy as np
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, describe_os_error
 from p2pftl.core.params import Ranges, Vector, gather_ranges
+from p2pftl.core.plugins.policy_files import attach_policy_files
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.experiments.runner.evaluation import describe_pooling, describe_threshold
@@ -193,9 +194,9 @@ def store_frozen_layers(
     scenario = plan.scenario
     if scenario.models != "all" or not plan.has_constants:
         return FrozenWeights({})
-    constants = run_with_torch(
-        partial(read_constants, scenario.task, plan.data_shape, scenario.seed)
-    )
+    read = partial(read_constants, scenario.task, plan.data_shape, scenario.seed)
+    policies = (scenario.task, plan.data_shape)
+    constants = run_with_torch(attach_policy_files(read, policies))
     size = sum(tensor.nbytes for tensor in constants.values())
     if size <= MAX_REPEATED_BYTES:
         return FrozenWeights(constants)
