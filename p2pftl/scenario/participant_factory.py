@@ -34,6 +34,7 @@ from p2pftl.learning.distillation.extension import extend_transfer
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.learning.privacy.settings import RELEASED_TEST
+from p2pftl.learning.result_cache import ResultCache
 from p2pftl.learning.tasks.interfaces import NETWORK_KEY, DataShape, TwinSetup
 from p2pftl.policies.attacks.attacker import Attacker
 from p2pftl.policies.attacks.interfaces import list_attackers, list_triggers
@@ -90,6 +91,7 @@ class ParticipantFactory:
         open_ledger: opens a twin's privacy ledger at a live site. None uses an in-memory ledger.
         identities: the identity under which the ledger records each sample; empty in a simulation
         reuses: what the factory takes over from that of the previous pass in the same process
+        results: the test results that twins with identical models share, or None
     """
 
     files: frozenset[PolicyFile]
@@ -114,6 +116,7 @@ class ParticipantFactory:
     open_ledger: Callable[[str], ReleaseLedger] | None = None
     identities: Mapping[Sample, SampleIdentity] = field(default_factory=dict, repr=False)
     reuses: Reuse = "nothing"
+    results: ResultCache | None = field(default=None, compare=False, repr=False)
     _images: dict[tuple[Sample, ...], Cohort] = field(
         default_factory=dict, init=False, compare=False, repr=False
     )
@@ -193,7 +196,7 @@ class ParticipantFactory:
         prepare_torch()  # must be called before torch is imported
         test = next(iter(self.shards.values())).test
         cohorts = {"train": self._read_samples(()), "validation": self._read_samples(())}
-        cohorts["test"] = self._make_once("test common", lambda: self.read_samples(CLOUD, test))
+        cohorts["test"] = self._make_test_set("test common", lambda: self.read_samples(CLOUD, test))
         return replace(self, previews=None).build_task(CLOUD, cohorts)
 
     def _build_twin(self, name: str) -> Twin:
@@ -253,7 +256,7 @@ class ParticipantFactory:
         # Twins in one process share a test cohort if they use the same images and labels.
         shared_test = "permuted" if name in self.scenario.data.permuted_labels else "common"
         test_set = name if self.own_classes else shared_test
-        cohorts["test"] = self._make_once(
+        cohorts["test"] = self._make_test_set(
             f"test {test_set}", lambda: self.read_samples(name, shard.test)
         )
         if not self.own_classes:
@@ -261,13 +264,13 @@ class ParticipantFactory:
         if self.scenario.releases_test_scores:
             cohorts[RELEASED_TEST] = self._read_released_test(name, cohorts)
         if self.left_out_samples:
-            cohorts["left_out_test"] = self._make_once(
+            cohorts["left_out_test"] = self._make_test_set(
                 f"left-out test {test_set}",
                 lambda: self.read_samples(name, self.left_out_samples),
             )
         for trigger in list_triggers(self.scenario.attacks)[:1]:
             make_test = partial(trigger.make_trigger_test, cohorts["test"])
-            cohorts["backdoor_test"] = self._make_once(f"backdoor test {test_set}", make_test)
+            cohorts["backdoor_test"] = self._make_test_set(f"backdoor test {test_set}", make_test)
         return cohorts
 
     def _read_released_test(self, name: str, cohorts: Mapping[str, Cohort]) -> Cohort:
@@ -342,6 +345,7 @@ class ParticipantFactory:
             has_study_labels=self.has_study_labels,
             ledger=ledger or SimulatedLedger(),
             projection=self.projection,
+            results=self.results,
         )
         return scenario.task.build_task(setup)
 
@@ -407,6 +411,13 @@ class ParticipantFactory:
             return self.source.read(samples)
         example = self.source.read(next(iter(self.shards.values())).train[:1])
         return example.select(())
+
+    def _make_test_set(self, name: str, make: Callable[[], Cohort]) -> Cohort:
+        """Return the cohort that all participants who ask for `name` are tested on."""
+        cohort: Cohort = self._make_once(name, make)
+        if self.results is not None:
+            self.results.add_test_set(name, cohort)
+        return cohort
 
     def _make_once(self, key: str, make: Any) -> Any:
         if key not in self._cache:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import shutil
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -11,6 +12,7 @@ from pathlib import Path
 
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import RoundDone, RunFinished, RunPlanned
+from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.core.utils.progress import ROUNDS_TITLE, track_activity
 from p2pftl.experiments.runner.attack_impact import AttackImpactCheck
 from p2pftl.experiments.runner.checkpoints import (
@@ -43,6 +45,7 @@ from p2pftl.experiments.runner.run_folder import (
 )
 from p2pftl.experiments.runner.run_keys import create_run_keys, load_run_keys
 from p2pftl.experiments.runner.signals import InterruptHandler
+from p2pftl.learning.result_cache import ResultCache
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.report.terminal.event_logger import EventLogger
 from p2pftl.reporting.results import event_log, summary
@@ -174,6 +177,8 @@ class PlanExecution:
                     raise
                 outcome.status = "failed"
                 outcome.error = error
+            finally:
+                shutil.rmtree(self._results_folder, ignore_errors=True)
             # Complete the event log, however the pass ended.
             try:
                 if scheduler and not outcome.ran_to_end:
@@ -208,7 +213,7 @@ class PlanExecution:
         if factory.settings.encrypt:
             self.show_status("messages are encrypted")
         first_steps = self.executor.start_participants(
-            replace(factory, reuses=self.reuses),
+            replace(factory, reuses=self.reuses, results=self._create_result_cache(len(workers))),
             workers,
             CheckpointStore(
                 folder, plan.scenario.checkpoint.every, folder.with_name(PRIVACY_FOLDER)
@@ -226,6 +231,18 @@ class PlanExecution:
             else math.inf,
             saved=checkpoint.scheduler if checkpoint else None,
         )
+
+    @property
+    def _results_folder(self) -> Path:
+        return self.folder.absolute() / STATE_FOLDER / "test-results"
+
+    def _create_result_cache(self, processes: int) -> ResultCache:
+        """Create an empty cache of test results, without those that a killed run has left."""
+        shutil.rmtree(self._results_folder, ignore_errors=True)
+        if processes == 1:
+            return ResultCache()
+        make_private_folder(self._results_folder)
+        return ResultCache(self._results_folder)
 
     def _run_scheduler(
         self,

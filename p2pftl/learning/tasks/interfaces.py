@@ -25,6 +25,7 @@ from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.interfaces import Batch as Batch
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
+from p2pftl.learning.result_cache import ResultCache
 from p2pftl.learning.transfer import Full, Transfer
 
 if TYPE_CHECKING:
@@ -106,6 +107,7 @@ class TwinSetup:
         has_study_labels: whether a label of the planned data belongs to several images
         ledger: the record of the twin's releases
         projection: the projection of embeddings for private class statistics, or None
+        results: the test results that twins with identical models share, or None
     """
 
     name: str
@@ -128,6 +130,7 @@ class TwinSetup:
     has_study_labels: bool = False
     ledger: ReleaseLedger = field(default_factory=SimulatedLedger)
     projection: Projection | None = None
+    results: ResultCache | None = None
 
 
 class TaskPolicy(Component, ABC):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -44,9 +44,11 @@ from p2pftl.learning.interfaces import (
     RoundWorkload,
     Teacher,
 )
+from p2pftl.learning.lda.class_statistics import hash_arrays
 from p2pftl.learning.networks.build import NetworkBuilder
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
+from p2pftl.learning.result_cache import FinalPredictor, ResultCache
 from p2pftl.learning.standardisation import MEAN, MIN_SHARE, SHARE, VARIANCE, find_standardised_head
 from p2pftl.learning.tasks.bag_objective import BagObjective
 from p2pftl.learning.tasks.interfaces import (
@@ -63,6 +65,8 @@ from p2pftl.learning.training_loop import (
     count_frozen_groups,
     use_isolated_random_state,
 )
+
+T = TypeVar("T")
 
 NO_CACHE = FeatureCache(cache=False)
 
@@ -151,6 +155,7 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
         "last_round": setup.last_round,
         "ledger": setup.ledger,
         "receive_only": setup.receive_only,
+        "results": setup.results,
     }
 
 
@@ -179,6 +184,7 @@ class NetworkLearner(Learner):
         preview_path: file for a preview image of test results, or None for no preview
         ledger: the record of the patients whose statistics the twin has released
         receive_only: whether the twin trains and sends nothing
+        results: the test results that twins with identical models share, or None
     """
 
     model: FlatModule
@@ -192,6 +198,7 @@ class NetworkLearner(Learner):
     last_round: int = 0
     ledger: ReleaseLedger = field(default_factory=SimulatedLedger)
     receive_only: bool = False
+    results: ResultCache | None = None
 
     @cached_property
     def cache(self) -> CachedFeatures:
@@ -288,6 +295,25 @@ class NetworkLearner(Learner):
         cohort = self.cohort(split, data)
         if not len(cohort):
             return {}
+        compute = partial(self._compute_scores, vector, cohort, split, round)
+        scores = self.test_once("scores", vector, cohort, round, compute)
+        if self.preview_path is not None and split == "test" and round == self.last_round:
+            self.policy.draw_results(self.make_predictor(vector, round), cohort, self.preview_path)
+        return scores
+
+    def test_once(
+        self, kind: str, vector: Vector, cohort: object, round: int, compute: Callable[[], T]
+    ) -> T:
+        """Return `compute()`, or that kind of result of an identical model on the same test set."""
+        if self.results is None:
+            return compute()
+        # Cached features may be rounded, so a result depends on the layers that are cached.
+        depth = self.count_cacheable_groups(round)
+        return self.results.test_once((kind, depth), vector, cohort, compute)
+
+    def _compute_scores(
+        self, vector: Vector, cohort: Any, split: str, round: int
+    ) -> dict[str, Any]:
         predict = self.make_predictor(vector, round)
         scores: dict[str, Any] = _convert_to_numbers(self.policy.score(predict, cohort))
         lead = self.policy.metrics.leading
@@ -302,8 +328,6 @@ class NetworkLearner(Learner):
         if self.extra_metrics:
             truth, predictions = self.policy.list_answers(predict, cohort)
             scores |= compute_metrics(self.extra_metrics, truth, predictions)
-        if self.preview_path is not None and split == "test" and round == self.last_round:
-            self.policy.draw_results(predict, cohort, self.preview_path)
         return scores
 
     def make_predictor(self, vector: Vector, round: int) -> Callable[[Tensor], Tensor]:
@@ -319,6 +343,8 @@ class NetworkLearner(Learner):
             )
             return outputs.cpu()
 
+        if self.results is not None and round >= self.last_round:
+            return FinalPredictor(predict, hash_arrays(vector), self.results)
         return predict
 
     def embed_images(self, vector: Vector, cohort: Cohort, round: int) -> npt.NDArray[np.float64]:

@@ -58,8 +58,12 @@ class ClassificationLearner(NetworkLearner):
         """Return the logits [images, classes] of a cohort, which may be empty."""
         if not len(cohort):
             return torch.empty(0, self.classes)
-        batches = iterate_logits(self.cache, vector, cohort, self.count_cacheable_groups(round))
-        return join_batches(batches, len(cohort))
+
+        def compute() -> npt.NDArray[np.float32]:
+            batches = iterate_logits(self.cache, vector, cohort, self.count_cacheable_groups(round))
+            return join_batches(batches, len(cohort)).numpy()
+
+        return torch.from_numpy(self.test_once("logits", vector, cohort, round, compute).copy())
 
     def score_outputs(self, logits: Tensor, split: str, data: CurrentData) -> Mapping[str, Any]:
         """Return the metrics of a split's logits [N, classes], as `score` does."""

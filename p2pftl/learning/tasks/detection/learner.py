@@ -113,11 +113,17 @@ class DetectionLearner(NetworkLearner):
         if not any(known is other for other in self.recent):
             self.recent.append(known)
         keys = [hashlib.sha256(image.tobytes()).digest() for image in cohort.pixels]
-        self.model.load(vector)
-        self.model.freeze()
-        for row, key in enumerate(track_items("evaluating images", keys)):
-            if key not in known:
-                known[key] = detect_boxes(self.model, cohort.images([row]))
+
+        def compute() -> Detections:
+            self.model.load(vector)
+            self.model.freeze()
+            for row, key in enumerate(track_items("evaluating images", keys)):
+                if key not in known:
+                    known[key] = detect_boxes(self.model, cohort.images([row]))
+            return [known[key] for key in keys]
+
+        found = self.test_once("boxes", vector, cohort, self.last_round, compute)
+        known.update(zip(keys, map(np.array, found), strict=True))
         return [known[key] for key in keys]
 
     def choose_threshold(self, rule: ThresholdRule, vector: Vector, data: CurrentData) -> Threshold:

@@ -252,9 +252,12 @@ class Segmentation(NetworkTask):
     def _segment(
         self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort
     ) -> Iterator[npt.NDArray[np.uint8]]:
+        from p2pftl.learning.tasks.segmentation.final_masks import segment_once
         from p2pftl.learning.tasks.segmentation.sliding_window import segment_volumes
 
-        return segment_volumes(network, cohort, self.window, self.context)
+        return segment_once(
+            network, cohort, lambda part: segment_volumes(network, part, self.window, self.context)
+        )
 
 
 @dataclass(frozen=True)
