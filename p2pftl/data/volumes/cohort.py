@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Literal
 
 import numpy as np
@@ -96,6 +97,18 @@ class VolumeCohort:
         numbers = np.flatnonzero(self.contoured[row]) + 1
         geometry = Geometry.from_affine(np.diag([*self.spacing_mm, 1]), mask.shape)
         return OriginalMasks(split_label_map(mask, numbers.tolist()), geometry)
+
+    def count_voxels_by_slice(self, row: int) -> npt.NDArray[np.int64]:
+        """Return the number of voxels of each label in one mask, [1 + structures, D]."""
+        if row not in self._voxel_counts:
+            labels = len(self.structures) + 1
+            counts = [np.bincount(image.ravel(), minlength=labels) for image in self.masks[row]]
+            self._voxel_counts[row] = np.transpose(counts)
+        return self._voxel_counts[row]
+
+    @cached_property
+    def _voxel_counts(self) -> dict[int, npt.NDArray[np.int64]]:
+        return {}
 
     def count_contours(self) -> tuple[int, ...]:
         """Return the number of volumes in which each structure was contoured."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -55,13 +54,8 @@ def sample_patches(
     for row in rows:
         volume = cohort.volumes[row]
         mask = cohort.masks[row]
-        present = [
-            voxels
-            for structure in np.flatnonzero(cohort.contoured[row]) + 1
-            if len(voxels := np.flatnonzero(mask == structure))
-        ]
         for _ in range(count):
-            corner = _draw_corner(present, mask.shape, box, focus, generator)
+            corner = _draw_corner(cohort, row, box, focus, generator)
             image = extract_input_patch(volume, corner, window, context)
             target = extract_subvolume(mask, corner, box)
             if flip and generator.random() < 0.5:
@@ -115,23 +109,25 @@ def extract_subvolume(
 
 
 def _draw_corner(
-    structures: Sequence[npt.NDArray[np.int64]],
-    shape: tuple[int, ...],
-    box: Corner,
-    focus: float,
-    generator: np.random.Generator,
+    cohort: VolumeCohort, row: int, box: Corner, focus: float, generator: np.random.Generator
 ) -> Corner:
     """Return the first voxel of a random box within a volume.
 
     Args:
-        structures: flat indices of the voxels of each structure
         focus: probability that the box contains a random voxel of a random structure
     """
-    last = [max(size - side, 0) for size, side in zip(shape, box, strict=True)]
-    if not structures or generator.random() >= focus:
+    mask = cohort.masks[row]
+    counts = cohort.count_voxels_by_slice(row)
+    present = np.flatnonzero(cohort.contoured[row] & counts[1:].any(1)) + 1
+    last = [max(size - side, 0) for size, side in zip(mask.shape, box, strict=True)]
+    if not len(present) or generator.random() >= focus:
         return tuple(int(generator.integers(0, end + 1)) for end in last)
-    voxels = structures[int(generator.integers(len(structures)))]
-    voxel = np.unravel_index(voxels[generator.integers(len(voxels))], shape)
+    structure = int(present[generator.integers(len(present))])
+    # Search only the slice that holds the drawn voxel.
+    ends = counts[structure].cumsum()
+    number = generator.integers(ends[-1])
+    z = int(ends.searchsorted(number, "right"))
+    voxel = (z, *np.argwhere(mask[z] == structure)[number - ends[z]])
     return tuple(
         int(np.clip(position - generator.integers(0, side), 0, end))
         for position, side, end in zip(voxel, box, last, strict=True)
