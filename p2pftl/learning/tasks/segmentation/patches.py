@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
 import torch
+from scipy.ndimage import affine_transform
 from torch import Tensor
 
+from p2pftl.core.intervals import Floats
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.tasks.interfaces import Batch, RowIndices
 
@@ -39,6 +42,8 @@ def sample_patches(
     flip: bool,
     generator: np.random.Generator,
     context: int = 0,
+    rotation: float = 0.0,
+    zoom: float = 1.0,
 ) -> Batch:
     """Return `count` random patches of each volume in `rows`.
 
@@ -47,6 +52,7 @@ def sample_patches(
         focus: probability that a patch contains a given voxel of a random contoured structure
         flip: whether to mirror half of the patches left to right
         context: neighbouring slices on each side that are further channels
+        rotation, zoom: largest angle in degrees, and largest scale factor, within the slices
     """
     box = (1,) * (3 - len(window)) + window
     images = []
@@ -56,8 +62,14 @@ def sample_patches(
         mask = cohort.masks[row]
         for _ in range(count):
             corner = _draw_corner(cohort, row, box, focus, generator)
-            image = extract_input_patch(volume, corner, window, context)
-            target = extract_subvolume(mask, corner, box)
+            if rotation or zoom > 1:
+                matrix = _draw_transform(rotation, zoom, generator)
+                image = _extract_transformed(volume, corner, box, matrix, order=1, context=context)
+                image = image.reshape(-1, *window)
+                target = _extract_transformed(mask, corner, box, matrix, order=0)
+            else:
+                image = extract_input_patch(volume, corner, window, context)
+                target = extract_subvolume(mask, corner, box)
             if flip and generator.random() < 0.5:
                 image = image[..., ::-1]
                 target = target[..., ::-1]
@@ -106,6 +118,40 @@ def extract_subvolume(
     part = volume[tuple(slice(start, min(start + side, size)) for start, side, size in limits)]
     missing = [(0, side - size) for side, size in zip(box, part.shape, strict=True)]
     return np.pad(part, missing, mode="edge") if any(after for _, after in missing) else part
+
+
+def _draw_transform(rotation: float, zoom: float, generator: np.random.Generator) -> Floats:
+    """Return the matrix [2, 2] of a random rotation and scaling."""
+    angle = math.radians(generator.uniform(-rotation, rotation))
+    scale = math.pow(zoom, generator.uniform(-1, 1))
+    cosine = scale * math.cos(angle)
+    sine = scale * math.sin(angle)
+    return np.array([[cosine, -sine], [sine, cosine]])
+
+
+def _extract_transformed(
+    volume: npt.NDArray[Scalar],
+    corner: Corner,
+    box: Corner,
+    matrix: Floats,
+    order: int,
+    context: int = 0,
+) -> npt.NDArray[Scalar]:
+    """Return a part of a volume whose slices are transformed about the part's centre.
+
+    Args:
+        order: 0 for the nearest voxel, 1 for linear interpolation
+        context: further slices on each side of the part
+    """
+    centre = (np.minimum(box[1:], volume.shape[1:]) - 1) / 2
+    offset = corner[1:] + centre - matrix @ centre
+    slices = np.clip(np.arange(-context, box[0] + context) + corner[0], 0, len(volume) - 1)
+    return np.stack(
+        [
+            affine_transform(volume[z], matrix, offset, box[1:], order=order, mode="nearest")
+            for z in slices
+        ]
+    )
 
 
 def _draw_corner(

@@ -94,6 +94,9 @@ class Segmentation(NetworkTask):
         width: number of channels in the U-Net's first level. null means 8, or 16 for volumes
         context: number of neighbouring slices on each side that are added as input channels (2.5D).
             Requires `dimensions: 2`
+        rotation: largest random rotation of a training patch within the slices, in degrees. 180
+            suits lesions, which have no orientation
+        zoom: largest factor by which a training patch is enlarged or reduced at random
     """
 
     dimensions: Literal[2, 3] = 2
@@ -103,6 +106,8 @@ class Segmentation(NetworkTask):
     balance: Annotated[float, Interval(ge=0, le=1)] = 0.0
     width: Annotated[int, Ge(4), Le(128), MultipleOf(4)] | None = None
     context: Annotated[int, Interval(ge=0, le=16)] = 0
+    rotation: Annotated[float, Interval(ge=0, le=180)] = 0.0
+    zoom: Annotated[float, Interval(ge=1, le=4)] = 1.0
     metrics: ClassVar[MetricSet] = SEGMENTATION_METRICS
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("masks",)
     initial_settings: ClassVar[tuple[str, ...] | None] = ("dimensions", "width", "context")
@@ -186,6 +191,8 @@ class Segmentation(NetworkTask):
             training_config.flip,
             generator,
             self.context,
+            self.rotation,
+            self.zoom,
         )
 
     def compute_loss(self, outputs: Tensor, targets: PatchTargets) -> Tensor:
