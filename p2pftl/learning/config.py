@@ -223,7 +223,8 @@ class PretrainedSpec(ModelSpec):
             always centred. `all` is the mean of every stage, and `last` the backbone's final output
         levels: number of depths, counted from the input, whose features the head receives. null
             leaves this to `embedding`. `transfer` treats the backbone as ending at the last of
-            them. Class statistics grow with the square of the embedding's width
+            them. Class statistics grow with the square of the embedding's width. A U-Net's encoder
+            halves the resolution this many times, by default 3
         revision: branch, tag or commit on the hub. A run records the commit in its saved scenario
         config_file: config.json to take instead of the hub's
         config_sha256: expected hash of the settings in config.json. Any other settings are refused.

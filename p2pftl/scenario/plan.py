@@ -246,7 +246,7 @@ class Plan(Federation):
             "digest": self.layout.digest,
             "precision": self.compute.precision,
             "device": self.compute_device,
-            "embedding": "last" if scenario.task.is_detector else scenario.model.embedding,
+            "embedding": "last" if scenario.builds_on_backbone else scenario.model.embedding,
             **describe_pretraining(scenario, layout),
         }
         if settings := scenario.task.describe_settings():

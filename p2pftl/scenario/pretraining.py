@@ -44,7 +44,7 @@ def adapt_data_settings_to_model(scenario: Scenario, given: Mapping[str, Any]) -
     model = scenario.model
     # A volume's size is its field of view, and phantoms come in only a few sizes.
     has_free_size = isinstance(scenario.data.source, SiteSource) and not model.volume_slices
-    has_free_size &= not scenario.task.is_detector  # detectors accept images of any size
+    has_free_size &= not scenario.builds_on_backbone
     if isinstance(model, PretrainedSpec) and "size" not in given and has_free_size:
         scenario = replace(scenario, model=replace(model, sets_data_size=True))
     if model.windows and "window" not in given and scenario.data.source.has_ct_window:
@@ -214,7 +214,7 @@ def _list_notes(scenario: Scenario, layout: ParameterLayout) -> Iterator[str]:
         yield "the features are not standardised, because the head is not one plain linear layer"
     if scenario.data.source.reads_colour:
         yield from _list_colour_notes(scenario)
-    is_resized = not scenario.task.is_detector
+    is_resized = not scenario.builds_on_backbone
     if isinstance(model, PretrainedSpec) and is_resized and (model.size or 0) > size:
         yield (
             f"images are enlarged from data.size {size} to the model's {model.size} pixels;"

@@ -425,9 +425,14 @@ class Scenario:
         return self.update_filter and sees_models and not self.secure_aggregation
 
     @property
+    def builds_on_backbone(self) -> bool:
+        """Whether `model` is only the backbone of the task's network, as for a detector."""
+        return self.task.builds_on_backbone(self.model)
+
+    @property
     def network_description(self) -> str:
         """A short description of the network that the twins train."""
-        if self.task.is_detector:
+        if self.builds_on_backbone:
             return f"{self.task.describe_network()} on {self.source_network_description}"
         if isinstance(self.model, CustomModelSpec):
             return self.model.constructor_call
@@ -438,7 +443,9 @@ class Scenario:
         """A short description of the network that a pretraining scenario must supply."""
         if isinstance(self.model, CustomModelSpec):
             return self.model.constructor_call
-        return self.task.describe_source_network() or self._backbone
+        if self.builds_on_backbone:
+            return self._backbone
+        return self.task.describe_network() or self._backbone
 
     @property
     def _backbone(self) -> str:

@@ -86,9 +86,9 @@ def find_source_conflicts(source: Any, target: Any) -> Iterator[tuple[tuple[str,
             f"remove `source` from {source.name}, and set `model.weights` there instead",
         )
     # the last ReLU of squeezenet1_1 has no weights
-    if source.network_description.removesuffix(
-        "_linear"
-    ) != target.source_network_description.removesuffix("_linear"):
+    fitting = (target.source_network_description, target.network_description)
+    trained = source.network_description.removesuffix("_linear")
+    if trained not in [network.removesuffix("_linear") for network in fitting]:
         problem = f"{source.name} trains {source.network_description}, but this scenario needs"
         yield path, f"{problem} {target.source_network_description}", "use the same network in both"
     for key in target.task.initial_settings or ():

@@ -23,6 +23,7 @@ _PACKAGES = {
     "mlflow": "mlflow-skinny",
     "openjpeg": "pylibjpeg-openjpeg",
     "rle": "pylibjpeg-rle",
+    "segmentation_models_pytorch": "segmentation-models-pytorch",
     "skimage": "scikit-image",
     "sklearn": "scikit-learn",
 }

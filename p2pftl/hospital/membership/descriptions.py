@@ -87,7 +87,7 @@ def describe_network(plan: Plan) -> tuple[str, ...]:
     if isinstance(scenario.model, CustomModelSpec):
         for key in json.loads(scenario.model.arguments):  # the consent shows them with their hash
             del sections["model"][key]
-    elif is_tasks_own and not scenario.task.is_detector:
+    elif is_tasks_own and not scenario.builds_on_backbone:
         del sections["model"]
     for key in sections:  # a file has another path at each site
         sections[key] = {

@@ -1,4 +1,4 @@
-"""Truncate the scenario's backbone after the feature maps that a detector uses."""
+"""Truncate the scenario's backbone after the feature maps that a detector or a U-Net uses."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ class FeatureExtractor(nn.Module):
     """The first blocks of a CNN, which turn images of any size into feature maps.
 
     Attributes:
-        levels: stride -> path of the module whose output is used: `stride`, and twice that if the
-            network goes so deep
+        levels: stride -> path of the module whose output is used: `stride`, and those of
+            `other_strides` that the network has
         channels: number of channels at each level
         groups: paths in `backbone` of the modules of each layer group
 
@@ -46,7 +46,7 @@ class FeatureExtractor(nn.Module):
         ScenarioError: E128 if the network has no feature map of this stride
     """
 
-    def __init__(self, spec: ModelSpec, stride: int) -> None:
+    def __init__(self, spec: ModelSpec, stride: int, other_strides: Sequence[int]) -> None:
         super().__init__()
         source, self.normalise, self._lacks_weights = _build_classifier(spec)
         self.backbone = source.module.eval()
@@ -55,7 +55,9 @@ class FeatureExtractor(nn.Module):
         with torch.no_grad():
             shapes = self._measure_outputs(image)
             blocks = find_blocks(self.backbone, [*shapes])
-            self.levels = _choose_levels(blocks, shapes, stride)
+            ends = _find_feature_maps(blocks, shapes)
+            _check_stride(stride, sorted(ends))
+            self.levels = {step: ends[step] for step in sorted({stride, *other_strides} & {*ends})}
             used = list_used_modules(self.backbone, lambda: self(image))
         self.channels = [shapes[path][1] for path in self.levels.values()]
         self.groups = [group for group in group_modules(blocks, used) if group]
@@ -83,7 +85,7 @@ class FeatureExtractor(nn.Module):
         return maps
 
     def load_weights(self, spec: ModelSpec) -> None:
-        """Load backbone weights from a classifier or detector, or raise E127 on a mismatch."""
+        """Load backbone weights from a model of any task, or raise E127 on a mismatch."""
         if not self._lacks_weights:
             return
         state = self.backbone.state_dict()
@@ -122,9 +124,8 @@ def _build_classifier(spec: ModelSpec) -> tuple[Backbone, nn.Module, bool]:
     return Backbone(build_backbone(spec, 2)), nn.Identity(), spec.weights is not None
 
 
-def _choose_levels(
-    blocks: Sequence[str], shapes: dict[str, tuple[int, ...]], stride: int
-) -> dict[int, str]:
+def _find_feature_maps(blocks: Sequence[str], shapes: dict[str, tuple[int, ...]]) -> dict[int, str]:
+    """Map each stride to the path of the last block with that stride."""
     ends = {}
     for path in blocks:
         if len(shape := shapes[path]) == 4 and shape[2] == shape[3]:
@@ -132,16 +133,22 @@ def _choose_levels(
             while "." in end and shapes.get(end.rpartition(".")[0]) == shape:
                 end = end.rpartition(".")[0]
             ends[2 ** round(math.log2(TRIAL_SIZE / shape[2]))] = end
-    if stride not in ends:
-        raise ScenarioError(
-            codes.CONFLICTING_SETTINGS,
-            f"the network has no convolutional feature map of stride {stride}, which the detector"
-            " needs",
-            fix=f"set task.stride to one of {sorted(ends)}"
-            if ends
-            else "use a convolutional network, such as timm/resnet18.a1_in1k",
-        )
-    return {step: ends[step] for step in (stride, 2 * stride) if step in ends}
+    # In a ResNet, only the stem has stride 2.
+    halved = [path for path, shape in shapes.items() if shape[2:] == (TRIAL_SIZE // 2,) * 2]
+    stem = [path for path in halved if not path.startswith(tuple(f"{block}." for block in blocks))]
+    if stem:
+        ends.setdefault(2, stem[-1])
+    return ends
+
+
+def _check_stride(stride: int, available: list[int]) -> None:
+    if stride in available:
+        return
+    problem = f"the network has no convolutional feature map of stride {stride}"
+    fix = "use a convolutional network, such as timm/resnet18.a1_in1k"
+    if available:
+        fix = f"choose one of {available} by task.stride, or for segmentation by model.levels"
+    raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, fix=fix)
 
 
 def _remove_unused(module: nn.Module, prefix: str, used: Sequence[str]) -> None:

@@ -262,9 +262,12 @@ class TaskPolicy(Component, ABC):
         """
         return f"network for {type(self).__name__}"
 
-    def describe_source_network(self) -> str:
-        """Describe the network that a pretraining task must use to be compatible with this one."""
-        return self.describe_network()
+    def builds_on_backbone(self, model: ModelSpec) -> bool:
+        """Return whether `model` is only the backbone of the task's network.
+
+        The task then loads the backbone's weights itself, and takes images of any size.
+        """
+        return False
 
     def describe_goal(self, classes: tuple[str, ...]) -> str:
         """Return the learning goal for the report, such as "to segment the heart", or ""."""

@@ -55,6 +55,7 @@ from p2pftl.learning.tasks.interfaces import (
     NETWORK_KEY,
     DataShape,
     NetworkPolicy,
+    TaskPolicy,
     TwinSetup,
     join_names,
 )
@@ -88,7 +89,10 @@ def build_flat_network(
         example = policy.make_example(data)
         builder = NetworkBuilder(data.model, example, compute, data.transfer, policy.needs_logits)
         network = policy.build_network(data)
-        if isinstance(data.model, CustomModelSpec | PretrainedSpec):
+        if isinstance(policy, TaskPolicy) and policy.builds_on_backbone(data.model):
+            if not data.model.head:  # the backbone has its weights already
+                builder = replace(builder, spec=replace(data.model, weights=None))
+        elif isinstance(data.model, CustomModelSpec | PretrainedSpec):
             return builder.build_for_task(network(builder.example))
         # Lazy layers draw their values when they see the example.
         return builder.wrap_as_flat_module(network, name=policy.describe_network())

@@ -22,7 +22,7 @@ from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.boxes import ANCHOR_QUANTILES, CROP_PER_ANCHOR, MAX_CROP_SHARE, BoxCohort
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import ComputeSettings, TrainingConfig
+from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.tasks.box_metrics import HIT_IOU, compute_detection_metrics
 from p2pftl.learning.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 
     from p2pftl.learning.interfaces import Task
     from p2pftl.learning.model_card import ModelCard
-    from p2pftl.learning.networks.flat_module import FlatModule
 
 DETECTION_METRICS = MetricSet(
     (
@@ -159,8 +158,8 @@ class Detection(NetworkTask):
     def describe_network(self) -> str:
         return f"Cascade R-CNN of {self.stages} stages" if self.stages > 1 else "Faster R-CNN"
 
-    def describe_source_network(self) -> str:
-        return ""
+    def builds_on_backbone(self, model: ModelSpec) -> bool:
+        return True
 
     def describe_settings(self) -> str:
         ratios = ", ".join(f"{ratio:g}" for ratio in self.aspect_ratios)
@@ -184,28 +183,12 @@ class Detection(NetworkTask):
         ):
             if self.stride is None:
                 raise ValueError("task.stride is not set")
-            body = FeatureExtractor(data.model, self.stride)
+            body = FeatureExtractor(data.model, self.stride, [2 * self.stride])
             body.load_weights(data.model)
         # Reseed, because libraries consume different amounts of random numbers.
         torch.default_generator.manual_seed(derive_seed(torch.initial_seed(), "detector"))
         keys = ("anchors", "aspect_ratios", "stages", "channels", "hidden", "objectness")
         return CascadeRcnn(body, len(data.classes), data.size, **{k: vars(self)[k] for k in keys})
-
-    def build_flat_network(
-        self, data: DataShape, seed: int, compute: ComputeSettings
-    ) -> FlatModule:
-        import torch
-
-        from p2pftl.learning.networks.build import NetworkBuilder
-        from p2pftl.learning.training_loop import use_isolated_random_state
-
-        # The backbone has its weights already.
-        spec = data.model if data.model.head else replace(data.model, weights=None)
-        with use_isolated_random_state(torch.device("cpu"), derive_seed(seed, "init")):
-            builder = NetworkBuilder(spec, self.make_example(data), compute, data.transfer)
-            return builder.wrap_as_flat_module(
-                self.build_network(data), name=self.describe_network()
-            )
 
     def make_batch(
         self,

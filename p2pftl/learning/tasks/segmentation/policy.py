@@ -18,7 +18,9 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.intervals import Floats, estimate_mean, estimate_proportion
 from p2pftl.core.metrics import Metric, MetricSet
-from p2pftl.learning.config import TrainingConfig
+from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.core.utils.optional import require_extra
+from p2pftl.learning.config import CustomModelSpec, ModelSpec, TrainingConfig
 from p2pftl.learning.tasks.estimates import PredictedCases, Scores, add_macro_averages
 from p2pftl.learning.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
@@ -76,7 +78,9 @@ LEVELS = {2: 4, 3: 3}
 
 @dataclass(frozen=True)
 class Segmentation(NetworkTask):
-    """Segment structures in CT volumes with a compact U-Net.
+    """Segment structures in CT volumes or pictures with a U-Net.
+
+    A convolutional backbone in `model` becomes its encoder. Without one, the U-Net is compact.
 
     The loss is cross-entropy plus soft Dice. A structure that a site did not contour is unknown
     there, not background: loss and metrics leave it out.
@@ -91,7 +95,8 @@ class Segmentation(NetworkTask):
         balance: class balancing of the cross-entropy, from 0 (all voxels weigh the same) to 1 (all
             classes in a batch weigh the same). Higher values learn small structures sooner, but
             make twins that contoured different structures drift apart
-        width: number of channels in the U-Net's first level. null means 8, or 16 for volumes
+        width: number of channels in the U-Net's first level. null means 8, or 16 for volumes. The
+            decoder of a backbone has twice as many
         context: number of neighbouring slices on each side that are added as input channels (2.5D).
             Requires `dimensions: 2`
         rotation: largest random rotation of a training patch within the slices, in degrees. 180
@@ -112,7 +117,7 @@ class Segmentation(NetworkTask):
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("masks",)
     initial_settings: ClassVar[tuple[str, ...] | None] = ("dimensions", "width", "context")
     unsupported: ClassVar[Mapping[str, str]] = {
-        **UNSUPPORTED_SETTINGS,
+        **{key: text for key, text in UNSUPPORTED_SETTINGS.items() if key != "model.backbone"},
         "training.shift": "the training patches are already taken at random positions",
         "device": "simulated scanners act on single slices, and the data are volumes",
         "arrivals": "new studies are single slices without masks, and the data are volumes",
@@ -151,6 +156,15 @@ class Segmentation(NetworkTask):
         """The patch size in voxels along each axis."""
         return DEFAULT_PATCHES[self.dimensions] if self.patch is None else self.patch
 
+    def builds_on_backbone(self, model: ModelSpec) -> bool:
+        return model.backbone != "compact" and not isinstance(model, CustomModelSpec)
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        if self.dimensions == 3 and scenario.builds_on_backbone:
+            problem = f"{scenario.model.backbone} takes slices, but task.dimensions is 3"
+            fix = "use dimensions: 2 with context: 1, or leave `model` out"
+            yield Conflict("task.dimensions", problem, fix)
+
     def describe_network(self) -> str:
         neighbours = f", {self.context} more slices on each side" if self.context else ""
         return f"U-Net in {self.dimensions} dimensions{neighbours}"
@@ -164,6 +178,11 @@ class Segmentation(NetworkTask):
         assert self.width is not None
         levels = LEVELS[self.dimensions]
         classes = len(data.classes) + 1
+        if self.builds_on_backbone(data.model):
+            require_extra("segmentation", "a U-Net on a backbone", code=codes.USER_CODE_NOT_LOADED)
+            from p2pftl.learning.tasks.segmentation.backbone_unet import BackboneUNet
+
+            return BackboneUNet(data.model, self.width, classes, 1 + 2 * self.context)
         if self.dimensions == 3:
             return VolumeUNet(self.width, levels, classes)
         return UNet(self.width, levels, classes, 1 + 2 * self.context)
