@@ -48,6 +48,7 @@ from p2pftl.data.volumes.regions import (
     count_overlaps,
     intersect_boxes,
     join_regions,
+    sample_intensities,
     split_label_map,
 )
 from p2pftl.data.volumes.structures import FoundStructures
@@ -60,6 +61,8 @@ from p2pftl.data.volumes.volume_reader import (
     read_volume,
     rescan_volume,
 )
+
+HIDDEN_SHARE = 0.5  # of the voxels of a structure
 
 
 def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
@@ -190,6 +193,7 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
             checksum.update(repr((name, boxes[name])).encode() + found.regions[name].bits.tobytes())
         arrays["image"] = resample_image(hu, geometry, grid)
         arrays["labels"] = _resample_structures(found, geometry, grid)
+        _count_hidden_structures(found, hu, self.window)
         account = {outcome: dict(counts) for outcome, counts in found.account.items()}
         sizes = {name: region.size for name, region in found.regions.items()}
         has_overlaps = VoxelOutcome.COVERED.name in account
@@ -375,6 +379,24 @@ def _match_numbers(found: FoundStructures) -> list[str]:
     return [name for name, pattern in patterns.items() if any(map(pattern.fullmatch, labels))]
 
 
+def _count_hidden_structures(found: FoundStructures, hu: Array, window: Window) -> None:
+    """Count the structures that the window clips together with their surroundings.
+
+    Bone that is white amid grey tissue keeps its outline, and does not count.
+    """
+    centre, width = window
+    for name, region in found.regions.items():
+        if not region.size:
+            continue
+        parts = [part - float(centre) for part in sample_intensities(hu, region)]
+        for outcome, sign in ((VoxelOutcome.BLACK, -1), (VoxelOutcome.WHITE, 1)):
+            is_hidden = all(
+                np.count_nonzero(sign * part > width / 2) > HIDDEN_SHARE * part.size
+                for part in parts
+            )
+            found.count_outcome(outcome, [name], is_hidden)
+
+
 def _resample_structures(found: FoundStructures, geometry: Geometry, grid: Grid) -> Array:
     """Resample the masks to a label map on the training grid, counting kept and lost voxels.
 
@@ -397,4 +419,5 @@ def _resample_structures(found: FoundStructures, geometry: Geometry, grid: Grid)
         found.count_outcome(VoxelOutcome.RESAMPLED, [name], within - kept)
         found.count_outcome(VoxelOutcome.KEPT, [name], kept)
         found.count_outcome(VoxelOutcome.VANISHED, [name], region.size > 0 and not kept)
+        found.count_outcome(VoxelOutcome.COARSE, [name], 0 < kept < HIDDEN_SHARE * within)
     return resampled

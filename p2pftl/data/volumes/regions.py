@@ -17,6 +17,9 @@ from p2pftl.data.volumes.grid import allocate_array
 Box = tuple[slice, ...]
 Mask = npt.NDArray[np.bool_]
 
+RIM = 2  # voxels
+SAMPLED_SLICES = 16
+
 
 @dataclass(frozen=True, eq=False)
 class Region:
@@ -60,6 +63,25 @@ class Region:
         if box == self.box:
             return self
         return Region.from_mask(self.to_mask(box), [part.start for part in box])
+
+
+def sample_intensities(voxels: Array, region: Region) -> tuple[Array, Array]:
+    """Return the values in a region that is not empty, and those in a thin rim around it.
+
+    The rim lies within the slices. It is empty if the region fills them.
+    """
+    from scipy.ndimage import maximum_filter
+
+    sides = zip(region.box[1:], voxels.shape[1:], strict=True)
+    plane = [slice(max(side.start - RIM, 0), min(side.stop + RIM, size)) for side, size in sides]
+    box = (region.box[0], *plane)
+    mask = region.to_mask(box)
+    slices = np.flatnonzero(mask.any((1, 2)))
+    slices = slices[:: math.ceil(len(slices) / SAMPLED_SLICES)]
+    inside = mask[slices]
+    rim = maximum_filter(inside, (1, 2 * RIM + 1, 2 * RIM + 1)) & ~inside
+    values = voxels[box][slices]
+    return values[inside], values[rim]
 
 
 def find_mask_bounds(mask: Array) -> Box:
