@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, ClassVar, cast
@@ -50,10 +51,11 @@ from p2pftl.data.volumes.cases import (
     list_cases,
 )
 from p2pftl.data.volumes.cohort import Nesting, VolumeCohort
+from p2pftl.data.volumes.fingerprint import CaseFingerprint, measure_case
 from p2pftl.data.volumes.formats import get_suffix
 from p2pftl.data.volumes.mask_style import SUFFIXES, MaskStyle, declare_mask_style
 from p2pftl.data.volumes.volume_finder import VolumeFinder
-from p2pftl.data.volumes.volume_reader import VolumeFiles, VolumeMetadata
+from p2pftl.data.volumes.volume_reader import VolumeFiles, VolumeMetadata, read_volume
 
 MAX_STRUCTURES = 255
 CT_WINDOW = (40.0, 400.0)
@@ -237,10 +239,8 @@ class Volumes(VolumeSource):
         self, listing: CaseList, indices: Sequence[int], finder: VolumeFinder
     ) -> Listing:
         """List the volumes of some cases, whose positions in the data set are `indices`."""
-        patterns = self._choose_patterns(listing)
-        decoder = CaseDecoder(
-            patterns, listing.labels, self._spacing, self._window, self.automatic_masks
-        )
+        decoder = self._make_decoder(listing)
+        patterns = decoder.patterns
         finder.unit = "images" if self.pictures else "volumes"
         finder.notes.findings += listing.findings
         cases = self._index_cases(listing, decoder, finder)
@@ -340,6 +340,35 @@ class Volumes(VolumeSource):
             originals,
             cases[0].nested,
             unit="grey" if self.pictures else "HU",
+        )
+
+    def measure_cases(
+        self, choose: Callable[[Sequence[Case]], Iterable[Case]]
+    ) -> list[CaseFingerprint]:
+        """Measure the cases that `choose` selects, without reading the others.
+
+        Faulty cases are skipped, and are reported when the data are listed.
+
+        Raises:
+            DataError: E3xx if the cases or the structures cannot be listed
+        """
+        finder = self._make_reader(VolumeFinder) if self.pictures else self._make_finder()
+        find_files = find_picture_files if self.pictures else find_case_files
+        listing = self._list_cases(finder.notes)
+        decoder = self._make_decoder(listing)
+        measured = []
+        for case in choose(listing.cases):
+            with suppress(DataError):
+                if files := find_files(case, finder):
+                    voxels, volume = read_volume(files)
+                    regions = decoder.read_masks(files, volume.geometry).regions
+                    measured.append(measure_case(voxels, volume, regions))
+        return measured
+
+    def _make_decoder(self, listing: CaseList) -> CaseDecoder:
+        patterns = self._choose_patterns(listing)
+        return CaseDecoder(
+            patterns, listing.labels, self._spacing, self._window, self.automatic_masks
         )
 
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:

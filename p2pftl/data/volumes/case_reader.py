@@ -178,7 +178,7 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         hu, volume = read_volume(item)
         hu = rescan_volume(hu, item, volume, rescan)
         geometry = volume.geometry
-        found = self._read_masks(item, geometry)
+        found = self.read_masks(item, geometry)
         # The crop must not depend on the masks, because `predict` has no masks.
         box = find_network_box(hu, item, self.window)
         grid = choose_grid(geometry, box, self.spacing)
@@ -232,7 +232,7 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
                 regions[number] = join_regions([])
         return OriginalMasks(regions, facts.volume.geometry, facts.grid)
 
-    def _read_masks(self, item: VolumeFiles, geometry: Geometry) -> FoundStructures:
+    def read_masks(self, item: VolumeFiles, geometry: Geometry) -> FoundStructures:
         """Read all mask files of a case onto the voxel grid of its volume."""
         found = FoundStructures(self.patterns, geometry.shape, item.where)
         has_numbers = len(item.masks) == 1 or bool(_match_numbers(found))

@@ -553,9 +553,6 @@ def _describe_masks(
         keys["structures"] = structures
         if len(names) == 1 or not all(own & set(names) for own in contoured):
             keys["complete"] = list(structures)
-    volumes = [file for case in sampled for file in _list_volume_files(case.image)]
-    if volumes and _holds_offset_values(volumes):
-        keys["window"] = [1064, 400]
     found = (
         f"{format_count(len(cases), 'volume')} with masks of"
         f" {format_count(len(names), 'structure')}, {layout}"

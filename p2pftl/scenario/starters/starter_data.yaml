@@ -3,7 +3,7 @@
 # Compare methods:  p2pftl compare $name.yaml --methods $method,fedavg,local,pooled
 name: $name
 seed: 7       # the same seed gives the same result
-rounds: $rounds    # in each round, every twin learns from its own images, then from the other twins
+rounds: $rounds    # $rounds_reason
 
 topology:
   use: ring    # also complete, star, grid, file ...

@@ -10,13 +10,15 @@ import os
 import re
 import textwrap
 from collections import Counter
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
 from string import Template
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError, UsageError
+from p2pftl.core.errors import DataError, ScenarioError, UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.optional import format_install_command, list_missing_packages
 from p2pftl.core.utils.terminal_text import format_count
@@ -24,13 +26,14 @@ from p2pftl.data.archives import is_folder
 from p2pftl.data.npz_file import is_npz
 from p2pftl.data.sources.layouts.class_folders import FolderLevels
 from p2pftl.data.tables import read_table
-from p2pftl.scenario.load import VARIABLE_PATTERN
+from p2pftl.scenario.load import VARIABLE_PATTERN, load_scenario
 from p2pftl.scenario.schema import NAME_PATTERN
 from p2pftl.scenario.starters.column_hints import suggest_columns
 from p2pftl.scenario.starters.faulty_files import count_faults, save_faults
 from p2pftl.scenario.starters.pictures import LayoutHints
 from p2pftl.scenario.starters.recognised_data import RecognisedData
 from p2pftl.scenario.starters.recognition import recognise_data
+from p2pftl.scenario.starters.segmentation import Choice, derive_settings
 from p2pftl.scenario.starters.sites import SiteTwins, choose_twins
 
 PATIENTS_PER_TWIN = 8
@@ -66,7 +69,6 @@ _COMMENTS = {
     "validation": "fraction of each twin's patients held out for validation",
 }
 _SIZES: dict[str, dict[str, object]] = {
-    "volumes": {"spacing": [4, 4, 4]},
     "labelled_volumes": {"spacing": [6, 3, 3], "size": 128},
 }
 _BLOCK_HINT = """\
@@ -76,13 +78,11 @@ _PATIENTS_NOTE = (
     "no patients are named; if they have several images each, scores will be too high: name them"
     " in data.manifest, or at least set data.block"
 )
-_SEGMENTATION = """\
-method: gossip_exact    # the mean of FedAvg, without a server; also gossip, fedavg, local, pooled
-task: {use: segmentation, dimensions: 3, balance: 0.5}    # a 3-D U-Net; dimensions: 2 for slices
-training:    # drift_correction: 0.5 can help under label skew, and can cost accuracy otherwise
-  {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 10, reset_optimizer: false,
-   drift_correction: 0}
-evaluate: {every: 10}   # rounds between tests, which take long on volumes"""
+_ROUNDS_COMMENT = "in each round, every twin learns from its own images, then from the other twins"
+_NO_MASKS_NOTE = (
+    "no training mask could be measured, so window, spacing and patch are defaults: run this"
+    " command again when the data are complete"
+)
 _VOLUME_SIZE = "  size: 128    # slices are not enlarged; the head gets their mean and maximum\n"
 _WINDOWS = "  windows: [lung, soft_tissue, bone]    # CT windows as the three colour channels\n"
 _DETECTION_SOURCES = ("coco_boxes", "dicom_boxes")
@@ -174,16 +174,19 @@ def write_starter_scenario(
     found = recognise_data(data, LayoutHints(labels, folders))
     table = path.with_name(f"{path.stem}-{'cases' if found.use == 'volumes' else 'labels'}.csv")
     sites = choose_twins(found.origins)
-    text = _render_scenario(path, found, table, sites)
+    text = _render_scenario(path, found, table, sites, {})
     if found.table:
         _check_is_free(table, force)
         _write_text(table, _render_table(found), mode=0o600)  # its paths can name patients
     _write_text(path, text)
+    masks_note = _fit_to_masks(path, found, table, sites) if found.use == "volumes" else ""
     # Collect the advice that the command prints.
     note = _PATIENTS_NOTE if found.use == "images" and not found.has_patients else ""
-    note = "; ".join(filter(None, (sites.note, note, found.note)))
+    note = "; ".join(filter(None, (sites.note, note, found.note, masks_note)))
     twins = f"; {len(sites.training_twins)} twins, by {sites.kind}" if sites.twins else ""
-    missing = [] if found.use == "volumes" else list_missing_packages("pretrained")
+    missing = list_missing_packages("pretrained")
+    if found.use == "volumes":
+        missing += list_missing_packages("segmentation")
     install = format_install_command(*missing) if missing else ""
     todo = _find_todo(found, table)
     written = table if found.table else None
@@ -198,6 +201,17 @@ def write_starter_scenario(
         (*found.left_out, *count_faults(found.faults)),
         save_faults(found.faults, found.path),
     )
+
+
+def _fit_to_masks(path: Path, data: RecognisedData, table: Path, sites: SiteTwins) -> str:
+    """Rewrite a segmentation starter with settings from its masks, and return a note or ""."""
+    derived = {}
+    with suppress(DataError, ScenarioError):  # the plan explains what the data still lack
+        derived = derive_settings(load_scenario(path))
+    if not derived:
+        return _NO_MASKS_NOTE
+    _write_text(path, _render_scenario(path, data, table, sites, derived))
+    return ""
 
 
 def _choose_method(data: RecognisedData) -> str:
@@ -216,17 +230,19 @@ def _find_todo(data: RecognisedData, table: Path) -> str:
     return ""
 
 
-def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteTwins) -> str:
-    """Return the YAML text of a starter scenario for the recognised data."""
+def _render_scenario(
+    path: Path, data: RecognisedData, table: Path, sites: SiteTwins, derived: Mapping[str, Choice]
+) -> str:
+    """Return the YAML text of a starter scenario, with the settings `derived` from its masks."""
     keys: dict[str, object] = {"path": data.path}
     if data.table or data.columns:
         keys["manifest"] = table
     keys |= {**data.keys, **_SIZES.get(data.use, {})}
+    keys |= {key: derived[key].value for key in ("window", "spacing") if key in derived}
     keys |= {"broken": "skip", "split": sites.describe_split(), "test": 0.2}
     if data.use == "npz":
         del keys["broken"]  # a published archive is used unchanged
-    if data.use != "volumes":
-        keys["validation"] = 0.1
+    keys["validation"] = 0.1
     if sites.left_out:
         keys["left_out_sites"] = sites.left_out
     # Render the `data` section, with aligned comments.
@@ -248,13 +264,13 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
             text = value
         else:
             text = _quote(value)
-        line = f"  {key}: {text}"
-        comment = _COMMENTS.get(key)
-        lines.append(f"{line:{_COMMENT_COLUMN - 2}}  # {comment}" if comment else line)
+        comment = derived[key].reason if key in derived else _COMMENTS.get(key, "")
+        lines.append(_render_key(key, text, comment))
         lines += _render_entries(entries, "    ")
     if data.use == "images" and not data.has_patients:
         lines.append(_BLOCK_HINT)
     # Render the model and training settings that suit the task.
+    rounds = derived.get("rounds") or Choice(_choose_rounds(data), _ROUNDS_COMMENT)
     manifest = data.keys.get("manifest")
     covariates = subgroups = ""
     if manifest and data.use != "volumes":
@@ -262,19 +278,37 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
     if data.use in _DETECTION_SOURCES:
         learning = _render_detector(data)
     elif data.use == "volumes":
-        learning = _SEGMENTATION
+        learning = _render_segmentation(derived, rounds.value)
     else:
         learning = _render_classifier(data, covariates)
     if "targets" in data.keys:
         learning = f"task: multilabel    # an image can have several labels\n{learning}"
     return Template(_read_template("starter_data.yaml")).substitute(
         name=path.stem,
-        rounds=_choose_rounds(data),
+        rounds=rounds.value,
+        rounds_reason=rounds.reason,
         method=_choose_method(data),
         twins=_render_twins(data, sites),
         data="\n".join(lines),
         learning=learning,
         subgroups=subgroups,
+    )
+
+
+def _render_key(key: str, text: str, comment: str) -> str:
+    line = f"  {key}: {text}"
+    return f"{line:{_COMMENT_COLUMN - 2}}  # {comment}" if comment else line
+
+
+def _render_segmentation(derived: Mapping[str, Choice], rounds: int) -> str:
+    lines = {
+        key: _render_key(key, _quote(one.value), one.reason) + "\n" for key, one in derived.items()
+    }
+    task_keys = ("context", "patch", "patches", "balance", "rotation", "zoom")
+    return Template(_read_template("starter_segmentation.yaml").rstrip()).substitute(
+        task="".join(lines.get(key, "") for key in task_keys),
+        training="".join(lines.get(key, "") for key in ("batch", "steps", "flip")),
+        every=math.ceil(0.75 * rounds),  # one earlier test shows whether the score still rises
     )
 
 

@@ -1,0 +1,108 @@
+"""Measure the voxels and structures of a segmentation case, to choose settings from them.
+
+This is a small version of nnU-Net's dataset fingerprint (Isensee et al. 2021,
+https://doi.org/10.1038/s41592-020-01008-z). Axes are in the order of the training grid: slices,
+rows, columns. Lengths are in mm, or in pixels for pictures.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import permutations
+
+import numpy as np
+
+from p2pftl.core.intervals import Floats
+from p2pftl.data.volumes.geometry import Array
+from p2pftl.data.volumes.regions import Region, sample_intensities
+from p2pftl.data.volumes.volume_reader import VolumeMetadata
+
+_PERCENTILES = np.arange(0.5, 100)
+
+
+@dataclass(frozen=True)
+class StructureFingerprint:
+    """The intensities and the shape of one structure in one case.
+
+    Attributes:
+        values, rim_values: 100 evenly spaced percentiles inside and around the structure
+        area: mean cross-section, over the slices that show the structure
+        width: 4 area / perimeter, which is the side of a square, and small for thin shapes
+        extent: the longer side of its bounding box within the slices
+        side: -1 or 1 if it lies wholly on one side of the image's midline, else 0
+    """
+
+    values: Floats
+    rim_values: Floats
+    volume: float
+    area: float
+    width: float
+    extent: float
+    side: int
+
+
+@dataclass(frozen=True)
+class CaseFingerprint:
+    """The voxel size, the intensities and the structures of one case.
+
+    Attributes:
+        scale: the guessed intensity scale, one of `scales.SCALES`
+        profiles: for each axis, the highest value in each plane across that axis
+    """
+
+    spacing: Floats
+    scale: str
+    profiles: tuple[Array, ...]
+    structures: Mapping[str, StructureFingerprint]
+
+    def measure_extent(self, black: float) -> Floats:
+        """Return the side lengths [3] without the borders whose values are at most `black`."""
+        visible = [np.flatnonzero(profile > black) for profile in self.profiles]
+        return self.spacing * [np.ptp(planes) + 1 if len(planes) else 1 for planes in visible]
+
+
+def measure_case(
+    voxels: Array, volume: VolumeMetadata, regions: Mapping[str, Region]
+) -> CaseFingerprint:
+    """Measure a volume [D, H, W] and its structures, on their original voxels."""
+    steps = volume.geometry.affine[:3, :3]
+    lengths = np.linalg.norm(steps, axis=0)
+    cosines = np.abs(steps / lengths)
+    order = list(max(permutations(range(3)), key=lambda axes: cosines[(2, 1, 0), axes].sum()))
+    plane = voxels.max(0)
+    profiles = (voxels.max((1, 2)), plane.max(1), plane.max(0))
+    structures = {
+        name: _measure_structure(voxels, region, steps, order)
+        for name, region in regions.items()
+        if region.size
+    }
+    return CaseFingerprint(
+        lengths[order], volume.scale, tuple(profiles[axis] for axis in order), structures
+    )
+
+
+def _measure_structure(
+    voxels: Array, region: Region, steps: Floats, order: list[int]
+) -> StructureFingerprint:
+    """Measure a region, given the voxels' steps [3, axes] and the axes in upright `order`."""
+    mask = region.to_mask().transpose(order)
+    thickness, height, width = np.linalg.norm(steps, axis=0)[order].tolist()
+    total_area = region.size * height * width
+    perimeter = sum(
+        length * np.count_nonzero(np.diff(mask, axis=axis, prepend=False, append=False))
+        for axis, length in ((1, width), (2, height))
+    )
+    columns = region.box[order[2]]
+    midline = voxels.shape[order[2]] / 2
+    side = int(columns.start >= midline) - int(columns.stop <= midline)
+    inside, rim = sample_intensities(voxels, region)
+    return StructureFingerprint(
+        values=np.percentile(inside, _PERCENTILES),
+        rim_values=np.percentile(rim if rim.size else inside, _PERCENTILES),
+        volume=total_area * thickness,
+        area=total_area / np.count_nonzero(mask.any((1, 2))),
+        width=4 * total_area / perimeter,
+        extent=max(mask.shape[1] * height, mask.shape[2] * width),
+        side=side * int(np.sign(steps[0, order[2]])),
+    )
