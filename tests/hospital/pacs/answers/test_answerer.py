@@ -39,6 +39,7 @@ from tests.support.hospital.answering import (
     write_images,
 )
 from tests.support.hospital.pacs_results import answer_all, make_answerer, read_values, walk
+from tests.support.hub import save_timm_model
 
 Models = Callable[[str], Trained]
 KINDS = ("classifier", "regression", "multilabel", "volume", "segmentation")
@@ -286,6 +287,25 @@ def test_predicted_dicom_segmentation_aligns_with_source_series(
         position = frame.PlanePositionSequence[0].ImagePositionPatient
         assert position == sources[uid].ImagePositionPatient
     assert segmentation.FrameOfReferenceUID == sources[uid].FrameOfReferenceUID
+
+
+@pytest.mark.slow
+def test_unet_on_a_backbone_answers_with_a_dicom_segmentation(
+    logged_store: LoggedStore, tmp_path: Path
+) -> None:
+    hu, mask = make_volume()
+    files = write_images(tmp_path / "s", hu)
+    save_timm_model(tmp_path / "encoder")
+    logged_store.serve(
+        train_model("segmentation", tmp_path, model=str(tmp_path / "encoder"), rounds=3)
+    )
+    logged_store.receive("1", files)
+    frames = highdicom.seg.segread(answer_all(logged_store)[0]).get_pixels_by_source_instance(
+        [dcmread(file).SOPInstanceUID for file in files],
+        combine_segments=True,
+        assert_missing_frames_are_empty=True,
+    )
+    assert (frames != (mask > 0)).sum() <= 0.1 * (mask > 0).sum()
 
 
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])

@@ -5,6 +5,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from p2pftl.learning.tasks.interfaces import Batch
 from p2pftl.learning.tasks.segmentation.patches import extract_input_patch, sample_patches
 from p2pftl.learning.tasks.segmentation.sliding_window import segment_volumes
 from tests.support.learning.spheres import make_spheres
@@ -21,6 +22,22 @@ def test_foreground_patches_contain_structure_with_aligned_mask(window: tuple[in
     assert (masks.flatten(1) > 0).any(1).all()
     assert batch.inputs[:, 0][masks == 1].mean() == pytest.approx(0.8, abs=0.02)  # 600 HU
     assert batch.inputs[:, 0][masks == 2].mean() == pytest.approx(0.2, abs=0.02)
+
+
+@pytest.mark.parametrize(("window", "context"), [((16, 16), 2), ((4, 16, 40), 0)])
+def test_rotated_and_zoomed_patches_keep_their_masks_aligned(
+    window: tuple[int, ...], context: int
+) -> None:
+    def sample(count: int, rotation: float, zoom: float) -> Batch:
+        settings = 1.0, False, np.random.default_rng(1), context, rotation, zoom
+        return sample_patches(make_spheres(3), ROWS, window, count, *settings)
+
+    batch = sample(8, 180, 1.4)
+    assert batch.inputs[:, context][batch.targets.masks == 1].mean() > 0.74  # 0.8 without blur
+    assert batch.inputs[:, context][batch.targets.masks == 2].mean() < 0.26
+    plain = sample(1, 0, 1).inputs[0]
+    assert not torch.equal(batch.inputs[0], plain)
+    assert torch.equal(sample(1, 1e-9, 1).inputs[0], plain)
 
 
 def test_patch_sampling_is_deterministic_for_same_seed() -> None:
