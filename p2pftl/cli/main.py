@@ -358,6 +358,8 @@ def new(
     path = starter.path
     if starter.found:
         print_text(f"found {starter.found}")
+    if starter.groups:
+        print_text(f"found {starter.groups}")
     for files in starter.left_out:
         print_text(f"left out {files}")
     _print_fault_list(starter.fault_list)

@@ -54,6 +54,7 @@ from p2pftl.data.sources.listing import (
     Listing,
     explain_missing_patients,
 )
+from p2pftl.data.sources.name_groups import NameGroupedSource
 from p2pftl.data.stored_scan import PixelSize, StoredScan
 
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
@@ -212,7 +213,7 @@ class DicomBoxes(DicomSource):
 
 
 @dataclass(frozen=True)
-class CocoBoxes(FileSource):
+class CocoBoxes(FileSource, NameGroupedSource):
     """Image files with bounding boxes from COCO, Pascal VOC or YOLO files.
 
     Images are read as 8-bit grey or RGB and resampled (not cropped) to a square. If the image

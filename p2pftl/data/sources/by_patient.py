@@ -26,7 +26,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.bags import BagMembership, encode_keys_as_integers, group_rows
 from p2pftl.data.class_names import simplify_spelling
-from p2pftl.data.cohort import SiteSource
+from p2pftl.data.cohort import WHOLE_PATIENTS, SiteSource
 from p2pftl.data.faults import Fault, format_fault_list, summarize_faults
 from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.manifest import Manifest, parse_manifest, resolve_cell_path
@@ -190,7 +190,7 @@ def check_readings_agree(survey: Listing, patients: Sequence[Listing]) -> None:
             fix = (
                 "name a table in `manifest` that lists each image once, by its full path or a UID,"
                 " with a column patient and no empty cell; for patient folders set data.folders;"
-                " for missing masks set data.complete"
+                " for missing masks set data.complete; data.group_pattern must match every image"
             )
             raise DataError(codes.PRIVACY_LEAK, problem, where=where, fix=fix)
 
@@ -201,7 +201,7 @@ def check_patients_are_distinct(listing: Listing, source: SiteSource) -> None:
     Raises:
         DataError: E305 if two patients share an image, E306 for doubtful ids
     """
-    if listing.group != "patient":
+    if listing.group not in WHOLE_PATIENTS:
         return
     items = listing.items
     sites = [item.row.scanner if source.has_masks else item.row.site for item in items]

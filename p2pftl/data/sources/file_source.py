@@ -20,7 +20,7 @@ from p2pftl.data.dicom.folder import COPY
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import SkipReason, WarningCollector
 from p2pftl.data.patients import merge_linked_patient_keys
-from p2pftl.data.sources import by_patient
+from p2pftl.data.sources import by_patient, name_groups
 from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
     drop_test_copies,
@@ -67,9 +67,14 @@ class FileSource(SiteSource):
         Raises:
             DataError: E301 without usable items, E302, E305, E306, E333, and those of `find_items`
         """
+        pattern = name_groups.read_group_pattern(self)
         listing = self.find_items()
+        if pattern:
+            name_groups.group_by_names(listing, pattern)
         if self.independent_patients:
-            return self._list_each_patient(listing)
+            return self._list_each_patient(listing, pattern)
+        if pattern and not self.at_site:  # a site's split must not change when files are added
+            name_groups.discard_leaking_split(listing)
         notes = listing.notes
         self._unify_names(listing)
         found = listing.items
@@ -89,7 +94,9 @@ class FileSource(SiteSource):
             )
         return self._build_catalogue(listing, classes)
 
-    def _list_each_patient(self, survey: Listing) -> Catalogue:
+    def _list_each_patient(
+        self, survey: Listing, pattern: name_groups.GroupPattern | None
+    ) -> Catalogue:
         """Read and clean each patient alone. The survey only gives warnings and objections."""
         notes = survey.notes
         by_patient.refuse_guessed_table(notes.findings)
@@ -98,6 +105,8 @@ class FileSource(SiteSource):
         readers = {key: own for key, own in division.items() if not isinstance(own, DataError)}
         keys = sorted(readers, key=lambda key: (natural_sort_key(key), key))
         patients = [own for key in keys if (own := by_patient.read_patient(key, readers[key]))]
+        if pattern:
+            patients = name_groups.join_separate_listings(patients, pattern)
         items = [item for own in patients for item in self._clean_patient(own, classes, notes)]
         by_patient.sort_like_survey(items, survey)
         notes.raise_collected_errors()

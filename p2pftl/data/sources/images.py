@@ -79,11 +79,13 @@ from p2pftl.data.sources.layouts.labels import divide_class_folders, read_image_
 from p2pftl.data.sources.layouts.masks import is_named_as_mask
 from p2pftl.data.sources.layouts.names import find_split_in_path
 from p2pftl.data.sources.listing import (
+    NO_PATIENTS_NAMED,
     CopyRule,
     ListedItem,
     Listing,
     explain_missing_patients,
 )
+from p2pftl.data.sources.name_groups import NameGroupedSource
 from p2pftl.data.stored_scan import PixelSize, Rescanner, StoredScan
 from p2pftl.data.tables import Table, read_table
 
@@ -96,7 +98,7 @@ _FILLED = SkipReason(codes.IMAGE_CONVERTED, "filled: they are not square, and ge
 
 
 @dataclass(frozen=True)
-class Images(FileSource):
+class Images(FileSource, NameGroupedSource):
     """PNG, JPEG, BMP, TIFF, WebP or PGM files as 8-bit grey or RGB, resampled to a square.
 
     Images are not cropped. Grey is luma (ITU-R 601-2). Transparent pixels are blended with black.
@@ -450,12 +452,13 @@ class Images(FileSource):
     def _explain_missing_patients(self, group: Group) -> DataWarning:
         if group == "image":
             return explain_missing_patients(
-                "set data.block, or name the patients in a table or as the third item of a dataset"
+                "set data.block or data.group_pattern, or name the patients in a table or as the"
+                " third item of a dataset"
             )
         blocks = f"blocks of {self.block} files" if self.block else "studies or series, as blocks,"
         return DataWarning(
             codes.PATIENT_IDENTITY,
-            f"no patients are named, so {blocks} are split; if a patient is in"
+            f"{NO_PATIENTS_NAMED}, so {blocks} are split; if a patient is in"
             " several blocks, scores are optimistic: name the patients in a table",
         )
 

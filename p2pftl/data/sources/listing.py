@@ -23,6 +23,7 @@ from p2pftl.data.patients import (
     pseudonymize_keys,
 )
 
+NO_PATIENTS_NAMED = "no patients are named"
 NO_ROW = ManifestRow("", Path(), "")
 
 
@@ -276,6 +277,6 @@ def explain_missing_patients(advice: str) -> DataWarning:
     """Return a warning that the data are split by image, because patient ids are missing."""
     return DataWarning(
         codes.PATIENT_IDENTITY,
-        "no patients are named, so single images are split; if a patient has several images,"
+        f"{NO_PATIENTS_NAMED}, so single images are split; if a patient has several images,"
         f" scores are optimistic: {advice}",
     )

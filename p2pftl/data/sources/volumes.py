@@ -28,6 +28,7 @@ from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.layouts.image_folder import is_image, normalise_path
 from p2pftl.data.sources.layouts.picture_cases import list_picture_cases
 from p2pftl.data.sources.listing import ListedItem, Listing, explain_missing_patients
+from p2pftl.data.sources.name_groups import NameGroupedSource
 from p2pftl.data.sources.volume_source import (
     Spacing,
     VolumeSample,
@@ -99,7 +100,7 @@ class _CaseSample(VolumeSample):
 
 
 @dataclass(frozen=True)
-class Volumes(VolumeSource):
+class Volumes(VolumeSource, NameGroupedSource):
     """CT volumes (NIfTI, MHA, NRRD or DICOM) or pictures, with segmentation masks.
 
     All volumes are resampled to a common orientation and spacing. Borders that are black under the

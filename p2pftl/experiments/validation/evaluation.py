@@ -16,6 +16,7 @@ from p2pftl.core.intervals import Floats
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.bags import Rows
+from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
 from p2pftl.experiments.inference.prediction import check_dataset_range
 from p2pftl.experiments.inference.scoring import NonFiniteOutputError, restore_task, tabulate_model
 from p2pftl.experiments.inference.trained_model import TrainedModel
@@ -30,7 +31,7 @@ from p2pftl.reporting.results.evaluation.prediction_set import HeldOutSet, RunPr
 from p2pftl.reporting.results.evaluation.predictions import MAX_SUBGROUPS, list_largest_subgroups
 from p2pftl.reporting.results.evaluation.summary import summarize_classifier, summarize_detector
 
-NOTE_ON_SPLITS = f"{codes.PATIENT_IDENTITY} no patients are named"  # nothing is split here
+NOTE_ON_SPLITS = f"{codes.PATIENT_IDENTITY} {NO_PATIENTS_NAMED}"  # nothing is split here
 _FURTHER_METRICS = (
     Metric("sensitivity", description="mean over the labels, at a probability of one half"),
     Metric("specificity", description="mean over the labels, at a probability of one half"),

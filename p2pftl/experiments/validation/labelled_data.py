@@ -26,8 +26,11 @@ from p2pftl.data.cohort import (
 )
 from p2pftl.data.columns import Columns
 from p2pftl.data.dicom.folder import DicomSource
+from p2pftl.data.findings import DataWarning
+from p2pftl.data.patients import merge_linked_patient_keys, pseudonymize_keys
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.name_patterns import find_name_groups
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.cohort import VolumeCohort
@@ -179,6 +182,8 @@ def list_labelled_data(
         source = scenario.data.source if scenario else detect_data_source(model, path, scratch)
         source = _declare_classes(model, _apply_preprocessing(model, source), columns)
         catalogue = source.list_samples({}, 0)
+        if not scenario and catalogue.group == "image":
+            catalogue = _group_by_names(catalogue, source)
         samples = [*catalogue.samples]
     # If the data define a test split, evaluate only on that split.
     marked = [sample for sample in samples if sample.split == "test"]
@@ -187,6 +192,25 @@ def list_labelled_data(
             model, source, catalogue, columns, marked, "the part that is marked as test"
         )
     return LabelledData(model, source, catalogue, columns, samples)
+
+
+def _group_by_names(catalogue: Catalogue, source: DataSource) -> Catalogue:
+    """Group the images as `p2pftl new` would, so that the intervals are over the groups."""
+    has_classes = not (source.targets or source.has_boxes or source.has_masks)
+    samples = catalogue.samples
+    groups = find_name_groups(samples, classes=catalogue.classes if has_classes else ())
+    if groups is None:
+        return catalogue
+    keys = pseudonymize_keys(merge_linked_patient_keys(groups.keys, [s.patient for s in samples]))
+    problem = f"the images are grouped by the part in [] of names like {groups.example}"
+    if groups.crossing:
+        problem += f"; the given split divides {groups.crossing:,} of the groups"
+    return replace(
+        catalogue,
+        samples=tuple(replace(s, patient=key) for s, key in zip(samples, keys, strict=True)),
+        notes=(*catalogue.notes, str(DataWarning(codes.PATIENT_IDENTITY, problem))),
+        group=groups.pattern.unit,
+    )
 
 
 def _prepare_federation(model: TrainedModel, scenario: Scenario, columns: Columns) -> Federation:

@@ -13,10 +13,12 @@ import numpy.typing as npt
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import is_folder
 from p2pftl.data.bags import Bags, Rows, encode_keys_as_integers
-from p2pftl.data.cohort import Cohort, stack_targets
+from p2pftl.data.cohort import WHOLE_PATIENTS, Cohort, Sample, stack_targets
 from p2pftl.data.dicom.patient_ids import is_placeholder_id
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.data.sources.dicom import Dicom
+from p2pftl.data.sources.layouts.image_folder import is_image
+from p2pftl.data.sources.name_patterns import find_name_groups
 from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.experiments.inference.prediction import (
     BATCH,
@@ -115,7 +117,9 @@ class _Labelled:
                 f"the run had rescanned {rescanned:,} images, and each change adds to that"
             )
         labels = data.labels if data.model.is_classifier else stack_targets(data.scored_samples)
-        return Cases(data.bags, data.patients, data.catalogue.group == "patient", notes, labels)
+        return Cases(
+            data.bags, data.patients, data.catalogue.group in WHOLE_PATIENTS, notes, labels
+        )
 
 
 class _Unlabelled:
@@ -147,12 +151,17 @@ class _Unlabelled:
 
     def list_cases(self) -> Cases:
         patients = encode_keys_as_integers(self._patient_keys)
+        has_patients = self._has_patients
+        files = [Sample(key, 0, 0, key) for key in self._patient_keys if is_image(Path(key))]
+        if files and len(files) == len(patients) and (groups := find_name_groups(files)):
+            patients = encode_keys_as_integers(groups.keys)
+            has_patients = groups.pattern.unit in WHOLE_PATIENTS
         bags = None
         if self._level != "image" and (pooling := self._model.pooling):
             keys, series = map(encode_keys_as_integers, (self._case_keys, self._series_keys))
             bags = Bags(self._model.label_unit, keys, series, pooling)
             patients = np.asarray(patients[bags.first_rows])
-        return Cases(bags, patients, self._has_patients, self._notes)
+        return Cases(bags, patients, has_patients, self._notes)
 
     def _record(self, origin: InputOrigin) -> None:
         row = origin.row

@@ -127,7 +127,7 @@ class PlanInfo:
 
     @property
     def split_unit(self) -> str:
-        """The unit by which the data are split: "patient", "block" or "image"."""
+        """The unit by which the data are split: "patient", "group", "block" or "image"."""
         return self.data.get("group", "patient")
 
     @property

@@ -50,7 +50,10 @@ def describe_picture_masks(path: Path, table: Path | None = None) -> RecognisedD
         structures = _name_structures_by_paths(cases) or _name_structures_by_labels(cases)
         keys["structures"] = structures
         count = len(structures)
-    origins = [Sample("", 0, 0, case.patient, split=case.split, site=case.site) for case in cases]
+    origins = [
+        Sample(str(case.image), 0, 0, case.patient, split=case.split, site=case.site)
+        for case in cases
+    ]
     if listing.names_patients:
         origins = unify_sample_patients(origins)
     found = f"{format_count(len(cases), 'image')} with masks of {format_count(count, 'structure')}"

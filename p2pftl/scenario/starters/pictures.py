@@ -195,8 +195,12 @@ def _describe_labels(
     used = [*filter(None, matches)]
     if missing := len(rows) - len({row.file for row in used}):
         left_out.append(f"{format_count(missing, 'table line')}: no such image")
+    numbers = {name: number for number, name in enumerate(sorted({row.label for row in used}))}
     origins = [
-        Sample("", 0, 0, r.patient or r.where, r.scanner, r.split, site=r.site) for r in used
+        Sample(
+            str(r.file), 0, numbers[r.label], r.patient or r.where, r.scanner, r.split, site=r.site
+        )
+        for r in used
     ]
     origins = unify_sample_patients(origins)
     has_patients = any(row.patient or row.file not in folder.images for row in used)
@@ -207,6 +211,7 @@ def _describe_labels(
         len({one.patient for one in origins}),
         keys,
         origins=origins,
+        classes=[*numbers],
         has_patients=has_patients,
         left_out=left_out,
     )
@@ -218,8 +223,18 @@ def _describe_unlabelled(folder: ImageFolder) -> RecognisedData:
         left_out.append(f"{format_count(tables, 'table')}: no columns file,label for these images")
     count = len(folder.images)
     found = f"{format_count(count, 'image')} without labels"
+    # A table with other columns, such as the targets of a multi-label set, may name the patients.
+    named = TableReader(folder, WarningCollector()).read_patients_sites_and_splits()
+    origins = [Sample(str(f), 0, 0, str(f), split=folder.get_split(f)) for f in folder.images]
     return RecognisedData(
-        "images", found, folder.root, count, columns="file,label", left_out=left_out
+        "images",
+        found,
+        folder.root,
+        count,
+        columns="file,label",
+        origins=origins,
+        has_patients=any(row.patient for row in named.values()),
+        left_out=left_out,
     )
 
 
@@ -296,7 +311,9 @@ def _list_box_origins(images: Sequence[AnnotatedImage]) -> list[Sample]:
     for image in images:
         scanner = image.scanner if by_scanner else ""
         patient = image.patient or image.where
-        origins.append(Sample("", 0, 0, patient, scanner, image.split, site=image.site))
+        origins.append(
+            Sample(str(image.file), 0, 0, patient, scanner, image.split, site=image.site)
+        )
     return unify_sample_patients(origins)
 
 

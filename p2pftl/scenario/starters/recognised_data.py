@@ -29,7 +29,9 @@ class RecognisedData:
         keys: further keys of the source; `manifest` is a Path
         table: rows of a table that the source needs and that is still to be written
         columns: columns of a table that the user must write, "" if none is missing
-        origins: patient, site, scanner and split of each line or file, if these are known
+        origins: patient, site, scanner and split of each line or file, if these are known. A
+            picture also has its file and label.
+        classes: the names of the labels in `origins`, if each picture has one class
         left_out: counted phrases for the files that will not be read
         image_side: the longest side of the sampled pictures in pixels, or 0 if unknown
         has_large_boxes: whether the findings are so large that a detector learns from whole images
@@ -47,6 +49,7 @@ class RecognisedData:
     table: Sequence[Row] = field(default=(), repr=False)
     columns: str = ""
     origins: Sequence[Sample] = field(default=(), repr=False)
+    classes: Sequence[str] = field(default=(), kw_only=True)
     has_patients: bool = False
     left_out: Sequence[str] = ()
     image_side: int = 0

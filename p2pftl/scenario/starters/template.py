@@ -30,6 +30,7 @@ from p2pftl.scenario.load import VARIABLE_PATTERN, load_scenario
 from p2pftl.scenario.schema import NAME_PATTERN
 from p2pftl.scenario.starters.column_hints import suggest_columns
 from p2pftl.scenario.starters.faulty_files import count_faults, save_faults
+from p2pftl.scenario.starters.groups import add_name_groups
 from p2pftl.scenario.starters.pictures import LayoutHints
 from p2pftl.scenario.starters.recognised_data import RecognisedData
 from p2pftl.scenario.starters.recognition import recognise_data
@@ -55,6 +56,7 @@ _COMMENTS = {
     "pictures": "grey values and pixels instead of HU and mm",
     "targets": "a name for each label column",
     "folders": "the meaning of the folder levels",
+    "group_pattern": "images with the same captured parts stay together",
     "broken": "faulty files are left out and counted; refuse stops and lists them",
     "classes": "the categories to find; boxes of others are background",
     "structures": "name: pattern for its name or number in the masks; from a sample of cases",
@@ -105,6 +107,7 @@ class StarterScenario:
         install: the command that installs missing packages for the pretrained model, or ""
         left_out: counted phrases for the files of the data folder that will not be read
         fault_list: the file that names the faulty files, if any were found
+        groups: a description of the groups in the file names, or ""
     """
 
     path: Path
@@ -116,6 +119,7 @@ class StarterScenario:
     method: str = "gossip"
     left_out: tuple[str, ...] = ()
     fault_list: Path | None = None
+    groups: str = ""
 
 
 @dataclass(frozen=True)
@@ -173,6 +177,7 @@ def write_starter_scenario(
         raise DataError(codes.DATA_NOT_FOUND, "no such folder", where=str(data), fix=fix)
     found = recognise_data(data, LayoutHints(labels, folders))
     table = path.with_name(f"{path.stem}-{'cases' if found.use == 'volumes' else 'labels'}.csv")
+    found, groups = add_name_groups(found)
     sites = choose_twins(found.origins)
     text = _render_scenario(path, found, table, sites, {})
     if found.table:
@@ -200,6 +205,7 @@ def write_starter_scenario(
         _choose_method(found),
         (*found.left_out, *count_faults(found.faults)),
         save_faults(found.faults, found.path),
+        groups=groups,
     )
 
 
@@ -260,6 +266,8 @@ def _render_scenario(
         entries = value if isinstance(value, dict) else {}
         if entries:
             text = ""
+        elif key == "group_pattern":  # single quotes keep the backslashes readable
+            text = "'" + str(value).replace("'", "''") + "'"
         elif isinstance(value, str):
             text = value
         else:
@@ -267,7 +275,7 @@ def _render_scenario(
         comment = derived[key].reason if key in derived else _COMMENTS.get(key, "")
         lines.append(_render_key(key, text, comment))
         lines += _render_entries(entries, "    ")
-    if data.use == "images" and not data.has_patients:
+    if data.use == "images" and not (data.has_patients or "group_pattern" in keys):
         lines.append(_BLOCK_HINT)
     # Render the model and training settings that suit the task.
     rounds = derived.get("rounds") or Choice(_choose_rounds(data), _ROUNDS_COMMENT)
