@@ -136,6 +136,7 @@ class Catalogue:
         input_facts: properties of the files that `predict` needs, stored under `input` in the model
             card
         is_colour: whether the images are to be read as RGB, see `DataSource.colour`
+        has_background: whether label 0 only marks the images without a box, and is no class
         objection: the reason for which differential privacy refuses this cohort, found by
             comparing its patients, or None. It has no effect on the samples.
         fault_list: the file that names the files that were left out, or None. Only the terminal
@@ -159,6 +160,7 @@ class Catalogue:
     input_facts: Mapping[str, object] = field(default_factory=dict)
     is_colour: bool = False
     fault_list: Path | None = field(default=None, repr=False, compare=False, kw_only=True)
+    has_background: bool = field(default=False, kw_only=True)
     objection: DataError | None = field(default=None, repr=False, compare=False, kw_only=True)
 
     def __post_init__(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, Shard
@@ -19,7 +20,8 @@ def list_scenario_samples(
     source = scenario.data.source
     if scenario.treats_patients_alone:
         source = read_patients_alone(source)
-    return source.list_samples(scanners, scenario.data_seed)
+    catalogue = source.list_samples(scanners, scenario.data_seed)
+    return replace(catalogue, has_background=source.has_boxes)
 
 
 def divide_among_twins(

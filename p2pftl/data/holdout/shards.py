@@ -316,6 +316,8 @@ def check_shards(shards: Mapping[str, Shard], catalogue: Catalogue, *, is_fold: 
             )
             raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split", fix=fix)
     present = collect_class_labels(catalogue.samples)
+    if catalogue.has_background:
+        present.discard(0)
     test = next(iter(shards.values())).test if shards else ()
     train = [sample for shard in shards.values() for sample in shard.train]
     parts: dict[str, Sequence[Sample]] = {"test": test, "training": train}
@@ -323,6 +325,10 @@ def check_shards(shards: Mapping[str, Shard], catalogue: Catalogue, *, is_fold: 
         # One fold may lack a class, since the folds are scored together.
         del parts["test"]
     for part, samples in parts.items():
+        if not samples:  # targets and masks all have the label 0, which must not be named
+            problem = f"there are no {part} images"
+            fix = "add patients, or change test"
+            raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split", fix=fix)
         absent = present - collect_class_labels(samples)
         if missing := sorted(catalogue.classes[label] for label in absent):
             problem = f"the {part} images lack class {', '.join(missing)}: too few patients have it"
