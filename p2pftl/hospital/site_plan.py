@@ -74,6 +74,7 @@ SIMULATED_DATA_KEYS = (
     "fold",
     "seed",
     "per_patient",
+    "one_image_per_patient",
 )
 TERMS_FOLDER = "terms"
 FEW_TEST_PATIENTS = 10

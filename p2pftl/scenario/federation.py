@@ -45,7 +45,11 @@ from p2pftl.scenario.process_packing import (
 )
 from p2pftl.scenario.rescans import check_incident_rescans, rescan_shards
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.shards import divide_among_twins, list_scenario_samples
+from p2pftl.scenario.shards import (
+    declare_images_as_patients,
+    divide_among_twins,
+    list_scenario_samples,
+)
 from p2pftl.topology.device_incidents import convert_to_seconds
 from p2pftl.topology.graph import CLOUD, Topology, build_static_topology
 from p2pftl.topology.incidents import draw_absences
@@ -540,6 +544,8 @@ def build_federation(scenario: Scenario) -> Federation:
     incidents = tuple(one for _, one in locate_incidents(scripted, cloud=cloud is not None))
     incidents = draw_absences(incidents, topology.names, scenario.seed)
     shards = divide_among_twins(scenario, catalogue, scanners)
+    if data.one_image_per_patient:  # only now, since a private split needs real IDs for patients
+        catalogue = declare_images_as_patients(catalogue)
     # In cross-validation by site, the tested site does not take part in training.
     tested_site = data.test_fold.find_held_out_site(topology.names) if data.test_fold else ""
     if tested_site:

@@ -51,6 +51,8 @@ class DataSection:
             the run's `seed`. Set it to keep the data while weights and batches vary
         per_patient: whether each patient is read and assigned alone, as `privacy` always does.
             Set it to give a run without privacy the patients and the split of a private run
+        one_image_per_patient: declares that each image is of another patient, for data that name
+            none. Without patients, groups or this key, no method is called better than another
     """
 
     source: DataSource
@@ -65,6 +67,7 @@ class DataSection:
     fold: Annotated[int, Ge(1)] = 1
     seed: Seed | None = None
     per_patient: bool = False
+    one_image_per_patient: bool = False
 
     @property
     def test_fold(self) -> Fold | None:

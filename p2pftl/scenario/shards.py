@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.holdout.private_shards import draw_shards_independently
 from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.sources.domains import make_twin_shards, read_patients_alone
+from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
 from p2pftl.scenario.schema import Scenario
 
 
@@ -22,6 +25,22 @@ def list_scenario_samples(
         source = read_patients_alone(source)
     catalogue = source.list_samples(scanners, scenario.data_seed)
     return replace(catalogue, has_background=source.has_boxes)
+
+
+def declare_images_as_patients(catalogue: Catalogue) -> Catalogue:
+    """Apply `data.one_image_per_patient`. Copies of an image remain one patient.
+
+    Raises:
+        DataError: E306 if the images are in blocks or groups, which contradicts the declaration
+    """
+    if catalogue.group not in ("image", "patient"):
+        problem = (
+            f"each patient is declared to have one image, but the data have {catalogue.group}s"
+        )
+        where = "data.one_image_per_patient"
+        raise DataError(codes.PATIENT_IDENTITY, problem, where=where, fix="remove this key")
+    notes = tuple(note for note in catalogue.notes if NO_PATIENTS_NAMED not in note)
+    return replace(catalogue, group="patient", notes=notes)
 
 
 def divide_among_twins(

@@ -74,7 +74,7 @@ class Run:
         """The main result, as shown in the terminal and at the top of the report.
 
         It has the `metric`, its `value`, the `score` with its 95 % confidence limits, and the
-        `gains` over "local" training and from "transfer".
+        `gains` over "local" training and from "transfer". Quote the score with its `caveats`.
         """
         return read_headline_score(self.summary)
 

@@ -30,7 +30,16 @@ DEFAULT_SCENARIO = {
     "training": {"optimizer": "adam", "lr": 0.001},
 }
 # Keys of `data` that apply to any source.
-_SPLIT_KEYS = ("test", "validation", "permuted_labels", "seed", "folds", "fold", "per_patient")
+_SPLIT_KEYS = (
+    "test",
+    "validation",
+    "permuted_labels",
+    "seed",
+    "folds",
+    "fold",
+    "per_patient",
+    "one_image_per_patient",
+)
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import logging
 import shlex
 import signal
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +35,7 @@ from p2pftl.reporting.results.evaluation.headline import (
     LOCAL,
     TRANSFER,
     EvaluatedRun,
+    may_divide_patients,
     read_headline_score,
 )
 from p2pftl.reporting.results.evaluation.summary import summarize_test_results
@@ -164,7 +165,8 @@ def write_summary(
         if is_member and (found := assess_federation_confounding(state, read_profiles(folder))):
             entry["confounding"] = asdict(found)
     else:
-        document["headline"] = read_headline_score(document).to_dict()
+        may_leak = may_divide_patients(outcome.summary.last_state.facts.split_unit)
+        document["headline"] = replace(read_headline_score(document), may_leak=may_leak).to_dict()
     summary.write_summary(document, folder / summary.SUMMARY_FILE)
     return document
 

@@ -51,6 +51,7 @@ from p2pftl.reporting.results.event_log import EVENTS_FILE
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.shards import declare_images_as_patients
 
 
 @dataclass(frozen=True)
@@ -182,7 +183,9 @@ def list_labelled_data(
         source = scenario.data.source if scenario else detect_data_source(model, path, scratch)
         source = _declare_classes(model, _apply_preprocessing(model, source), columns)
         catalogue = source.list_samples({}, 0)
-        if not scenario and catalogue.group == "image":
+        if scenario and scenario.data.one_image_per_patient:
+            catalogue = declare_images_as_patients(catalogue)
+        elif not scenario and catalogue.group == "image":
             catalogue = _group_by_names(catalogue, source)
         samples = [*catalogue.samples]
     # If the data define a test split, evaluate only on that split.

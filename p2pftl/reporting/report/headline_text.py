@@ -9,6 +9,7 @@ from p2pftl.core.metrics import Metric
 from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
     LOCAL,
+    MAY_LEAK,
     TRANSFER,
     Headline,
     read_headline_score,
@@ -23,6 +24,7 @@ Interval = Sequence[Any] | None
 SHARE = Metric("share")
 GAIN_TITLES = {LOCAL: "gain over local training", TRANSFER: "gain from transfer"}
 BASELINE_TITLES = {LOCAL: "local training", TRANSFER: "training without transfer"}
+NO_VERDICT = f"no verdict, {MAY_LEAK}"
 UNCLEAR = "no clear difference"
 
 
@@ -68,18 +70,21 @@ def format_estimate(interval: Interval, metric: Metric = SHARE, sign: str = "") 
     return text.replace("−", "-").replace("\u00a0", " ")
 
 
-def classify_difference(difference: Sequence[Any], metric: Metric) -> str:
+def classify_difference(difference: Sequence[Any], headline: Headline) -> str:
     """Judge from its confidence interval whether a score difference is a real change.
 
     Returns:
-        "better" or "worse" if the interval excludes 0, else "same" or `UNCLEAR`.
+        "better" or "worse" if the interval excludes 0, else "same" or `UNCLEAR`. A split that
+        may leak gets `NO_VERDICT` instead of the first two.
     """
     value, low, high = difference
     if not value and low is None:
         return "same"
     if low is None or low <= 0 <= high:
         return UNCLEAR
-    return "better" if metric.is_better(value, 0.0) else "worse"
+    if headline.may_leak:
+        return NO_VERDICT
+    return "better" if headline.metric.is_better(value, 0.0) else "worse"
 
 
 def format_gain_title(baseline: str, metric: Metric) -> str:
@@ -115,13 +120,15 @@ def list_headline_lines(headline: Headline, state: RunState) -> Iterator[str]:
     metric = headline.metric
     data = " on synthetic data" if state.plan and state.plan.synthetic else ""
     yield f"result{data} ({describe_scope(headline, state)}):"
-    yield f"  {metric.title} {format_estimate(headline.score, metric)}"
+    yield "; ".join(
+        [f"  {metric.title} {format_estimate(headline.score, metric)}", *headline.caveats]
+    )
     for name in GAIN_TITLES:
         if gain := headline.gains.get(name):
             gain_title = format_gain_title(name, metric)
             line = f"  {gain_title} {format_estimate(gain.difference, metric, '+')}"
             if gain.difference[1] is not None:
-                line += f": {classify_difference(gain.difference, metric)}"
+                line += f": {classify_difference(gain.difference, headline)}"
             yield line
 
 
@@ -143,13 +150,15 @@ def describe_gain_over_baseline(headline: Headline, baseline: str) -> str:
         return ""
     title = BASELINE_TITLES[baseline]
     score = format_value(gain.baseline[0], headline.metric)
-    outcome = classify_difference(gain.difference, headline.metric)
+    outcome = classify_difference(gain.difference, headline)
     if outcome == "same":
         return f"{title.capitalize()} reaches the same score."
     if gain.difference[1] is None:
         return f"{title.capitalize()} reaches {score}. The difference has no confidence interval."
     if outcome == UNCLEAR:
         return f"The test shows {UNCLEAR} from {title} ({score})."
+    if outcome == NO_VERDICT:
+        return f"{title.capitalize()} reaches {score}, but such a split allows no verdict."
     if baseline == TRANSFER:
         return f"Without transfer learning, the score is {score}."
     return f"This is {outcome} than {title} ({score}), in which each site learns alone."

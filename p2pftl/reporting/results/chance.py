@@ -213,6 +213,20 @@ def compare_score_to_chance(metric: Metric, score: float | None) -> ChanceTestRe
     )
 
 
+def describe_chance_caveat(metric: Metric, limits: Sequence[float | None] | None) -> str:
+    """Return a caveat unless a score's confidence limits (low, high) are beyond chance.
+
+    The result is also "" if the limits or the metric's chance level are unknown.
+    """
+    level = 0.5 if metric.key.endswith("auroc") else metric.chance
+    low, high = limits or (None, None)
+    if level is None or low is None or high is None:
+        return ""
+    if low <= level <= high:
+        return "the interval includes chance"
+    return "" if metric.is_better(low, level) else "below chance"
+
+
 def judge_score(metric: Metric, score: float, patients: float) -> Verdict:
     """Judge a run's mean validation score. It passes if the metric declares no chance level."""
     if not _is_at_chance(metric, score):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ from p2pftl.core.metrics import MetricSet
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.headline import (
     Headline,
+    may_divide_patients,
     read_headline_score,
 )
 from p2pftl.reporting.results.event_log import EVENTS_FILE, compute_event_digest, read_events
@@ -63,7 +64,9 @@ class RunRecord:
     @property
     def headline(self) -> Headline:
         """The main result of the run."""
-        return read_headline_score(self.summary)
+        # The summary of a killed run is rebuilt from its events, and has no headline.
+        may_leak = may_divide_patients(self.facts.split_unit)
+        return replace(read_headline_score(self.summary), may_leak=may_leak)
 
     @cached_property
     def profiles(self) -> Profiles:

@@ -76,6 +76,10 @@ _SIZES: dict[str, dict[str, object]] = {
 _BLOCK_HINT = """\
   # Images are split individually. If patients have several, scores are far too high without:
   # block: 8                    # keep eight neighbouring files together"""
+_DECLARATION_HINT = """\
+  # Without patients, no method is called better than another, unless this is true:
+  # one_image_per_patient: true"""
+_PICTURE_SOURCES = ("images", "coco_boxes", "npz")
 _PATIENTS_NOTE = (
     "no patients are named; if they have several images each, scores will be too high: name them"
     " in data.manifest, or at least set data.block"
@@ -277,6 +281,8 @@ def _render_scenario(
         lines += _render_entries(entries, "    ")
     if data.use == "images" and not (data.has_patients or "group_pattern" in keys):
         lines.append(_BLOCK_HINT)
+    if not data.has_patients and (data.use in _PICTURE_SOURCES or "pictures" in keys):
+        lines.append(_DECLARATION_HINT)
     # Render the model and training settings that suit the task.
     rounds = derived.get("rounds") or Choice(_choose_rounds(data), _ROUNDS_COMMENT)
     manifest = data.keys.get("manifest")

@@ -33,7 +33,10 @@ from p2pftl.experiments.comparison.analysis.statistics import (
 )
 from p2pftl.experiments.comparison.run_matrix import Variant
 from p2pftl.reporting.results.evaluation.headline import (
+    MAY_LEAK,
     SITE_PREFIX,
+    list_score_caveats,
+    may_divide_patients,
 )
 from p2pftl.reporting.results.missed_rounds import describe_missed_rounds
 
@@ -46,6 +49,7 @@ class VariantRow:
         estimate: mean over the seeds for which the metric is defined; None if there are none
         difference: paired difference from the baseline; None for the baseline itself
         p_value: p value of the difference after Holm's correction over the rows
+        may_leak: whether this is a test score, and patients may be on both sides of the split
     """
 
     variant: str
@@ -53,6 +57,12 @@ class VariantRow:
     estimate: SeedEstimate | None
     difference: SeedEstimate | None = None
     p_value: float | None = None
+    may_leak: bool = False
+
+    @property
+    def caveats(self) -> list[str]:
+        """The phrases that must stand beside the mean."""
+        return list_score_caveats(self.metric, self.interval, may_leak=self.may_leak)
 
     @property
     def values(self) -> list[float]:
@@ -88,6 +98,8 @@ class VariantRow:
     def verdict(self) -> PairedTestResult | None:
         if self.difference is None:
             return None
+        if self.may_leak:
+            return PairedTestResult("undecided", MAY_LEAK)
         is_higher = self.metric.higher_is_better
         return decide_verdict(self.difference, self.p_value, higher_is_better=is_higher)
 
@@ -242,7 +254,13 @@ class ComparisonResults:
             pair = self._estimate(metric, name, self.baseline, part=part)
             difference = pair[0] - pair[1] if pair and name != self.baseline else None
             estimate = alone[0] if alone else None
-            rows.append(VariantRow(name, self.metrics[metric], estimate, difference))
+            runs = (run for run in self.runs if run.variant in (name, self.baseline))
+            may_leak = metric not in COST_METRICS and any(
+                may_divide_patients(run.group) for run in runs
+            )
+            rows.append(
+                VariantRow(name, self.metrics[metric], estimate, difference, may_leak=may_leak)
+            )
         p_values = [row.difference.p_value if row.difference else None for row in rows]
         corrected = correct_p_values(p_values)
         return [replace(row, p_value=p) for row, p in zip(rows, corrected, strict=True)]

@@ -52,7 +52,17 @@ def build_metric_table(results: ComparisonResults, key: str) -> Table:
     ]
     headings = "variant", ">seeds", ">mean", ">difference", ">p", "verdict"
     shown = len(headings) if results.has_several_variants else headings.index(">difference")
-    return Table(headings[:shown], [line[:shown] for line in lines] if means else [])
+    lines = [line[:shown] for line in lines] if means else []
+    return Table(headings[:shown], lines, _describe_caveats(rows))
+
+
+def _describe_caveats(rows: Sequence[VariantRow]) -> str:
+    """Return a caption that names the variants to which each caveat applies."""
+    sentences = []
+    for caveat in dict.fromkeys(caveat for row in rows for caveat in row.caveats):
+        names = ", ".join(row.variant for row in rows if caveat in row.caveats)
+        sentences.append(f"{caveat.capitalize()} ({names}).")
+    return " ".join(sentences)
 
 
 def build_overview(results: ComparisonResults, keys: Sequence[str]) -> Table:

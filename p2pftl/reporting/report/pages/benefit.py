@@ -18,6 +18,7 @@ from p2pftl.reporting.results.evaluation.benefit import USED
 from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
     LOCAL,
+    Headline,
 )
 from p2pftl.reporting.results.finished_run import MAX_LISTED_TWINS, RunRecord
 from p2pftl.reporting.results.summary import SummaryDict
@@ -66,18 +67,22 @@ def tabulate_site_results(run: RunRecord) -> Table:
             total |= {OWN: gain.baseline, "difference": gain.difference}
         sites.append((Cell("overall", style="strong"), total))
     rows = [
-        [name, site["patients"], *(_make_site_cell(site, key, metric) for key in titles)]
+        [
+            name,
+            site["patients"],
+            *(_make_site_cell(site, key, metric, run.headline) for key in titles),
+        ]
         for name, site in sites
     ]
     headings = [f">{title}" for title in (f"test {run.facts.split_unit}s", *titles.values())]
     return Table(["site", *headings], rows)
 
 
-def _make_site_cell(site: SummaryDict, key: str, metric: Metric) -> Cell | None:
+def _make_site_cell(site: SummaryDict, key: str, metric: Metric, headline: Headline) -> Cell | None:
     """Return a site's score as a table cell, in colour if it is a clear difference."""
     if key != "difference" or not site.get(key):
         return make_cell(site.get(key), metric)
-    style = _OUTCOME_STYLES.get(classify_difference(site[key], metric), "")
+    style = _OUTCOME_STYLES.get(classify_difference(site[key], headline), "")
     return Cell(
         format_value(site[key][0], metric, "+"),
         format_confidence_limits(site[key], metric, "+"),

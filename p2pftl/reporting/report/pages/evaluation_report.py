@@ -10,11 +10,13 @@ from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.utils.terminal_text import pluralize
 from p2pftl.reporting.report.figures.catalog import list_test_figures
 from p2pftl.reporting.report.headline_text import (
+    Interval,
     format_estimate,
 )
 from p2pftl.reporting.report.narrative import describe_detections, list_classifier_rates
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.report.pages import detection, performance, verdict
+from p2pftl.reporting.results.chance import describe_chance_caveat
 from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
     FEW_TEST_PATIENTS,
@@ -56,7 +58,9 @@ def describe_evaluation(document: SummaryDict) -> Iterator[str]:
         data_line += f": {selection}"
     yield data_line
     if run.classifier:
-        yield f"AUROC {format_estimate(run.classifier['by_image']['auroc'], AUROC)}"
+        auroc = run.classifier["by_image"]["auroc"]
+        caveat = describe_chance_caveat(AUROC, auroc and auroc[1:])
+        yield "; ".join(filter(None, (f"AUROC {format_estimate(auroc, AUROC)}", caveat)))
         yield from list_classifier_rates(run.classifier)
     else:
         for name, value, detail in _list_key_figures(run):
@@ -104,20 +108,25 @@ def _count_data(run: RunRecord) -> str:
     return text
 
 
+def _make_figure(score: Interval, metric: Metric) -> verdict.KeyFigure:
+    caveat = describe_chance_caveat(metric, score and score[1:])
+    return verdict.make_key_figure(metric.title, score, metric).add_caveats([caveat])
+
+
 def _list_key_figures(run: RunRecord) -> list[verdict.KeyFigure]:
     if run.detector:
         metric = run.metrics["map_50"]
-        first = verdict.make_key_figure(metric.title, run.detector["all"][metric.key], metric)
+        first = _make_figure(run.detector["all"][metric.key], metric)
         return [first, *verdict.assess_detector(run)[1]]
     scores = run.summary["evaluation"]["scores"]
-    return [verdict.make_key_figure(one.title, scores[one.key], one) for one in run.metrics]
+    return [_make_figure(scores[one.key], one) for one in run.metrics]
 
 
 def _judge_model(run: RunRecord) -> verdict.RunAssessment:
     if run.classifier:
         quality, rates = verdict.assess_classifier(run)
         auroc = run.classifier["by_image"]["auroc"]
-        figures = [verdict.make_key_figure(AUROC.title, auroc, AUROC), *rates]
+        figures = [_make_figure(auroc, AUROC), *rates]
     elif run.detector:
         quality = verdict.assess_detector(run)[0]
         figures = _list_key_figures(run)

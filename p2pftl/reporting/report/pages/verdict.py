@@ -50,6 +50,10 @@ class KeyFigure(NamedTuple):
     value: str
     detail: str = ""
 
+    def add_caveats(self, caveats: Sequence[str]) -> KeyFigure:
+        """Return the figure with the non-empty caveats after its detail."""
+        return self._replace(detail="; ".join(filter(None, (self.detail, *caveats))))
+
 
 @dataclass(frozen=True)
 class RunAssessment:
@@ -160,7 +164,7 @@ def _list_headline_figures(run: RunRecord) -> Iterator[KeyFigure]:
     headline = run.headline
     metric = headline.metric
     if headline.score:
-        yield make_key_figure(metric.title, headline.score, metric)
+        yield make_key_figure(metric.title, headline.score, metric).add_caveats(headline.caveats)
     for name in GAIN_TITLES:
         gain = headline.gains.get(name)
         if gain and (name != LOCAL or run.facts.has_partners):
@@ -173,7 +177,9 @@ def _describe_result(run: RunRecord) -> str:
         return " ".join(map(format_sentence, describe_site_scores(run.summary)))
     if headline.score is None:
         return "This run has no test result."
-    result = f"The {headline.metric.title} is {format_value(headline.value, headline.metric)}."
+    caveats = f" ({'; '.join(headline.caveats)})" if headline.caveats else ""
+    value = format_value(headline.value, headline.metric)
+    result = f"The {headline.metric.title} is {value}{caveats}."
     goal = run.state.plan.goal if run.state.plan else ""
     return f"The task is {goal}. {result}" if goal.startswith("to ") else result
 
@@ -204,8 +210,7 @@ def _list_scope_limits(run: RunRecord) -> Iterator[str]:
     worse = {
         name
         for name, site in sites.items()
-        if site["difference"]
-        and classify_difference(site["difference"], headline.metric) == "worse"
+        if site["difference"] and classify_difference(site["difference"], headline) == "worse"
     }
     if worse and len(sites) > 1:
         yield f"Local training is better at {abbreviate_names(worse)}."
@@ -278,6 +283,11 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
             f"The data have no patient IDs, so {unit} were split. A patient may be in both"
             " the training and the test set, which would inflate the scores."
         )
+        if not run.site:
+            yield (
+                "For a verdict, name the patients in a table or by data.group_pattern, or declare"
+                " data.one_image_per_patient."
+            )
     if test and 0 < test["patients"] < FEW_TEST_PATIENTS:
         yield f"With {format_count(test['patients'], f'test {group}')}, the scores are uncertain."
     if run.summary.get("attackers"):

@@ -13,7 +13,7 @@ model is then scored on the patients of all sites. `evaluate.lead` overrides thi
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 from typing import Any, Literal, NamedTuple
@@ -22,6 +22,8 @@ import numpy as np
 
 from p2pftl.core.intervals import Estimate, Interval, average_models, average_sites
 from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.data.cohort import WHOLE_PATIENTS
+from p2pftl.reporting.results.chance import describe_chance_caveat
 from p2pftl.reporting.results.evaluation.partial_scores import average_scores_over_twins
 from p2pftl.reporting.results.evaluation.prediction_set import RunPredictionSet
 from p2pftl.reporting.results.run_state import RunState
@@ -30,6 +32,7 @@ LOCAL = "local"
 TRANSFER = "transfer"
 SITE_PREFIX = "site_"
 FEW_TEST_PATIENTS = 30
+MAY_LEAK = "not split by patient"
 AUROC = Metric("auroc", "AUROC")
 
 
@@ -56,12 +59,21 @@ class Headline:
             limits are None if they are unknown. The score is None if no model was tested.
         gains: the gain over "local" training and from "transfer", for each baseline that was run.
             A gain is None if it is undefined.
+        may_leak: whether a patient may be in both the training and the test set. A gain then shows
+            no benefit, because a model of more sites has seen more of the test patients.
     """
 
     metric: Metric
     scope: Literal["own", "all", "left_out"]
     score: Interval | None
     gains: Mapping[str, Gain | None] = field(default_factory=dict)
+    may_leak: bool = False
+
+    @property
+    def caveats(self) -> list[str]:
+        """The phrases that must stand beside the score."""
+        limits = self.score[1:] if self.score else None
+        return list_score_caveats(self.metric, limits, may_leak=self.may_leak)
 
     @property
     def value(self) -> float | None:
@@ -73,7 +85,7 @@ class Headline:
 
         It becomes the entry `headline`.
         """
-        return asdict(self)
+        return asdict(self) | {"caveats": self.caveats}
 
 
 class EvaluatedRun(NamedTuple):
@@ -81,6 +93,19 @@ class EvaluatedRun(NamedTuple):
 
     predictions: RunPredictionSet
     state: RunState
+
+
+def may_divide_patients(split_unit: str) -> bool:
+    """Return whether a split by this unit may put one patient into training and test."""
+    return split_unit not in WHOLE_PATIENTS
+
+
+def list_score_caveats(
+    metric: Metric, limits: Sequence[float | None] | None, *, may_leak: bool
+) -> list[str]:
+    """Return the caveats of a test score with the confidence limits (low, high)."""
+    leak = f"may be optimistic: {MAY_LEAK}" if may_leak else ""
+    return [*filter(None, (leak, describe_chance_caveat(metric, limits)))]
 
 
 def read_headline_score(summary: Mapping[str, Any]) -> Headline:
@@ -94,7 +119,9 @@ def read_headline_score(summary: Mapping[str, Any]) -> Headline:
             for name, gain in entry["gains"].items()
         }
         score = entry["score"] and tuple(entry["score"])
-        return Headline(Metric(**entry["metric"]), entry["scope"], score, gains)
+        return Headline(
+            Metric(**entry["metric"]), entry["scope"], score, gains, entry.get("may_leak", False)
+        )
     metric = MetricSet.from_list(summary["metrics"]).leading
     means = {LOCAL: summary["local_baseline"]["mean"]} if "local_baseline" in summary else {}
     return _build_headline(
@@ -157,7 +184,8 @@ def compute_headline_score(run: EvaluatedRun, baselines: Mapping[str, EvaluatedR
     is_own = not metric.test and (test.is_within_sites or bool(test.owners))
     if is_own and test.is_within_sites and not run.state.hosts_single_twin:
         metric = make_within_site_metric(metric)
-    return _build_headline(metric, score, others, is_own=is_own)
+    headline = _build_headline(metric, score, others, is_own=is_own)
+    return replace(headline, may_leak=may_divide_patients(run.state.facts.split_unit))
 
 
 def _build_headline(
