@@ -23,7 +23,11 @@ from p2pftl.reporting.results.plan_facts import PlanInfo
 from p2pftl.reporting.results.scanners.fleet import SCANNER_EVENT_TYPES, ScannerFleet, Tone
 from p2pftl.reporting.results.secure_aggregation import SecureSumCounts
 from p2pftl.reporting.results.suspicion import SuspicionTracker
-from p2pftl.reporting.results.validation import diagnose_convergence, diagnose_validation_scores
+from p2pftl.reporting.results.validation import (
+    describe_late_gain,
+    diagnose_convergence,
+    diagnose_validation_scores,
+)
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
 
 # Duplicate, stale and late messages are normal in a network, so they are counted but not announced.
@@ -207,6 +211,7 @@ class RunState:
         self.secure_sums = SecureSumCounts()
         self.records = RecordTracker()
         self._validation: dict[int, dict[str, Mapping[str, Any]]] = {}  # by round and honest twin
+        self._tests: dict[int, dict[str, Mapping[str, Any]]] = {}  # only the leading metric
         self.score_counts: Counter[str] = Counter()
         self.notes: deque[StatusMessage] = deque(maxlen=64)
         self.note_count = 0
@@ -377,6 +382,17 @@ class RunState:
             return ""
         metric = self.metrics["loss"] if "loss" in self.metrics.keys else self.metrics.leading
         return diagnose_convergence(self._validation, metric)
+
+    def describe_rising_score(self) -> str:
+        """Say that the leading metric of any task was still improving at the end, or return ""."""
+        if self.early_stop or self.records.last:  # more rounds do not change a closed-form head
+            return ""
+        metric = self.metrics.leading
+        trend = "rising" if metric.higher_is_better else "improving"
+        for split, history in (("validation", self._validation), ("test", self._tests)):
+            if gain := describe_late_gain(history, metric):
+                return f"the score was still {trend} at the end: {split} {gain}; try more rounds"
+        return ""
 
     def list_warnings(self) -> list[str]:
         """Return warnings about missed rounds, attacks, robustness and insufficient training."""
@@ -627,7 +643,11 @@ class RunState:
         row.metrics[event.split] = event.metrics
         if event.split == "test":
             row.tested_after = self.round_number(event.round)
-        elif event.twin not in self.attackers and not row.is_remote:
+        is_judged = event.twin not in self.attackers and not row.is_remote
+        if is_judged and event.split == "test":
+            key = self.metrics.leading.key
+            self._tests.setdefault(event.round, {})[event.twin] = {key: event.metrics.get(key)}
+        elif is_judged:
             self._validation.setdefault(event.round, {})[event.twin] = event.metrics
         if not (row.is_remote and self.local_twin_statuses):
             self.score_counts[event.split] += 1

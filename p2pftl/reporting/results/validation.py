@@ -96,6 +96,13 @@ def diagnose_validation_scores(
 
 def diagnose_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
     """Return a warning if `metric` still improved in the last quarter of the rounds, else ""."""
+    if not (gain := describe_late_gain(history, metric)):
+        return ""
+    return f"the head has not converged: validation {gain}; raise rounds"
+
+
+def describe_late_gain(history: Mapping[int, Scores], metric: Metric) -> str:
+    """Describe how the twins' mean improved after three quarters of the rounds, or return ""."""
     last = max(history, default=0)
     twins = [name for name, own in history.get(last, {}).items() if own.get(metric.key) is not None]
     means = {
@@ -112,10 +119,9 @@ def diagnose_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
     margin = min(max(margin, LEAST_GAIN * abs(best)), CLEAR_GAIN * abs(best))
     if not metric.is_better(means[last], best, margin):
         return ""
-    return (
-        f"the head has not converged: validation {metric.title} still went from {best:.3g} to"
-        f" {means[last]:.3g} in the last rounds; raise rounds"
-    )
+    since = max(round for round, mean in means.items() if mean == best)
+    rounds = "round" if last - since == 1 else f"{last - since} rounds"
+    return f"{metric.title} went from {best:.3g} to {means[last]:.3g} in the last {rounds}"
 
 
 def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]], patients: float) -> str:

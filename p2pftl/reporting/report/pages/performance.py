@@ -14,6 +14,7 @@ from p2pftl.reporting.report.headline_text import (
     format_confidence_limits,
     format_value,
 )
+from p2pftl.reporting.report.pages.structures import BY_STRUCTURE
 from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
     make_within_site_metric,
@@ -163,33 +164,43 @@ def _tabulate_part(run: RunRecord, metric: Metric, key: str, parts: list[str]) -
     baseline = run.local_baseline.last_state.rows if run.local_baseline else {}
     rows = []
     known_pairs = []
-    has_unknown = False
+    caption = ""
     for twin in run.state.honest_twin_statuses:
         values = twin.metrics.get("test", {}).get(key, {})
-        validation = twin.metrics.get("validation", {}).get(key, {})
+        unknown, meaning = _find_unknown_parts(run, twin.name, key)
         local = baseline[twin.name].metrics.get("test", {}).get(key, {}) if baseline else {}
         cells = []
         for part in parts:
             pair = (values.get(part), local.get(part))
-            # A part without a validation score counts as absent from the twin's data.
-            is_known = not validation or validation.get(part) is not None
             text = format_score(pair[0])
-            if not is_known:
+            if part in unknown:
                 text += "*"
-                has_unknown = True
+                caption = f"*: {meaning}."
             elif None not in pair:
                 known_pairs.append(pair)
             detail = f"({format_score(pair[1])})" if baseline else ""
             cells.append(Cell(text, detail))
         rows.append([twin.name, *cells])
-    caption = "*: not in the twin's own data." if has_unknown else ""
-    if has_unknown and known_pairs:
+    if caption and known_pairs:
         value, local_value = (format_score(fmean(side)) for side in zip(*known_pairs, strict=True))
         caption += (
             f" Without these, the mean {metric.title} is {value} with exchange and {local_value} in"
             " the local-only baseline."
         )
     return Table(["twin", *(f">{part}" for part in parts)], rows[:MAX_TWINS], caption)
+
+
+def _find_unknown_parts(run: RunRecord, twin: str, key: str) -> tuple[set[str], str]:
+    """Return the structures or labels that a twin seems to lack, and what is known about that."""
+    scores = run.state.rows[twin].metrics
+    if BY_STRUCTURE in scores.get("test", {}):
+        ready = run.history.shards.get(twin)
+        contours = zip(run.classes, ready.labels if ready else (), strict=False)
+        unknown = {name for name, count in contours if not count}
+        return unknown, "not contoured in the twin's own training data"
+    validation = scores.get("validation", {}).get(key, {})
+    unknown = {name for name, value in validation.items() if value is None}
+    return unknown, "unlabelled or too rare to be scored in the twin's own validation data"
 
 
 def _name_metric(run: RunRecord, metric: Metric) -> str:

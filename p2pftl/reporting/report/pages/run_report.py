@@ -16,7 +16,14 @@ from p2pftl.reporting.report.headline_text import (
     describe_scope,
 )
 from p2pftl.reporting.report.page import render_page
-from p2pftl.reporting.report.pages import benefit, detection, performance, protocol, twins
+from p2pftl.reporting.report.pages import (
+    benefit,
+    detection,
+    performance,
+    protocol,
+    structures,
+    twins,
+)
 from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.report.scanner.run_section import build_scanner_sections, write_scanner_pages
 from p2pftl.reporting.results import privacy
@@ -100,5 +107,6 @@ def render_run_report(run: RunRecord) -> str:
         performance=performance,
         privacy=privacy,
         protocol=protocol,
+        structures=structures,
         twins=twins,
     )

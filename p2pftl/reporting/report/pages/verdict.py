@@ -27,6 +27,7 @@ from p2pftl.reporting.report.narrative import (
 )
 from p2pftl.reporting.report.pages.detection import FALSE_POSITIVES, SCAN_METRICS
 from p2pftl.reporting.report.pages.protocol import Audit
+from p2pftl.reporting.report.pages.structures import describe_worst_structure
 from p2pftl.reporting.results.evaluation.headline import (
     FEW_TEST_PATIENTS,
     LOCAL,
@@ -92,7 +93,7 @@ def assess_run(run: RunRecord, audit: Audit | None = None) -> RunAssessment:
     comparison = (
         f"{_compare_with_local(run)} {describe_gain_over_baseline(run.headline, TRANSFER)}".strip()
     )
-    sentences = _describe_result(run), comparison
+    sentences = _describe_result(run), f"{comparison} {describe_worst_structure(run)}".strip()
     return RunAssessment(sentences, figures, [*map(format_sentence, faults)], limits, detail)
 
 
@@ -252,6 +253,8 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
     test = run.summary.get("evaluation", {}).get("flow", {}).get("test")
     group = run.facts.split_unit
     yield from (f"Mean {score}." for score in list_other_test_scores(run.summary))
+    if rising := run.state.describe_rising_score():
+        yield format_sentence(rising)
     yield from _list_scope_limits(run)
     yield from list_classifier_caveats(run)
     for name, baseline in ((LOCAL, run.local_baseline), (TRANSFER, run.no_transfer)):

@@ -24,7 +24,10 @@ from p2pftl.core.intervals import Estimate, Interval, average_models, average_si
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.data.cohort import WHOLE_PATIENTS
 from p2pftl.reporting.results.chance import describe_chance_caveat
-from p2pftl.reporting.results.evaluation.partial_scores import average_scores_over_twins
+from p2pftl.reporting.results.evaluation.partial_scores import (
+    PerCaseScores,
+    average_scores_over_twins,
+)
 from p2pftl.reporting.results.evaluation.prediction_set import RunPredictionSet
 from p2pftl.reporting.results.run_state import RunState
 
@@ -61,6 +64,7 @@ class Headline:
             A gain is None if it is undefined.
         may_leak: whether a patient may be in both the training and the test set. A gain then shows
             no benefit, because a model of more sites has seen more of the test patients.
+        parts: the score of each structure, if the score is their mean; None for an untested one
     """
 
     metric: Metric
@@ -68,6 +72,7 @@ class Headline:
     score: Interval | None
     gains: Mapping[str, Gain | None] = field(default_factory=dict)
     may_leak: bool = False
+    parts: Mapping[str, Interval | None] = field(default_factory=dict)
 
     @property
     def caveats(self) -> list[str]:
@@ -119,9 +124,9 @@ def read_headline_score(summary: Mapping[str, Any]) -> Headline:
             for name, gain in entry["gains"].items()
         }
         score = entry["score"] and tuple(entry["score"])
-        return Headline(
-            Metric(**entry["metric"]), entry["scope"], score, gains, entry.get("may_leak", False)
-        )
+        parts = {name: part and tuple(part) for name, part in entry.get("parts", {}).items()}
+        may_leak = entry.get("may_leak", False)
+        return Headline(Metric(**entry["metric"]), entry["scope"], score, gains, may_leak, parts)
     metric = MetricSet.from_list(summary["metrics"]).leading
     means = {LOCAL: summary["local_baseline"]["mean"]} if "local_baseline" in summary else {}
     return _build_headline(
@@ -177,6 +182,7 @@ def compute_headline_score(run: EvaluatedRun, baselines: Mapping[str, EvaluatedR
         if run.predictions.twins and _estimate_score(run, AUROC):
             metric = AUROC
     score = _estimate_score(run, metric)
+    parts = _estimate_parts(run, metric)
     others = {name: _estimate_score(baseline, metric) for name, baseline in baselines.items()}
     for name, baseline in baselines.items():
         if test.is_within_sites and _list_tested_sites(baseline) != _list_tested_sites(run):
@@ -185,7 +191,7 @@ def compute_headline_score(run: EvaluatedRun, baselines: Mapping[str, EvaluatedR
     if is_own and test.is_within_sites and not run.state.hosts_single_twin:
         metric = make_within_site_metric(metric)
     headline = _build_headline(metric, score, others, is_own=is_own)
-    return replace(headline, may_leak=may_divide_patients(run.state.facts.split_unit))
+    return replace(headline, may_leak=may_divide_patients(run.state.facts.split_unit), parts=parts)
 
 
 def _build_headline(
@@ -248,9 +254,7 @@ def _estimate_score(run: EvaluatedRun, metric: Metric) -> Estimate | None:
     """
     predictions, state = run
     test = predictions.test
-    scores = {
-        row.name: row.metrics["test"] for row in state.honest_twin_statuses if "test" in row.metrics
-    }
+    scores = _get_test_scores(state)
     mean_over_twins = _average_values([own.get(metric.key) for own in scores.values()])
     if metric.test:  # no predictions are kept for the sites that are left out
         return mean_over_twins
@@ -260,16 +264,36 @@ def _estimate_score(run: EvaluatedRun, metric: Metric) -> Estimate | None:
     if predictions.detectors:
         detectors = predictions.join_detections()
         return average_models([detector.score().get(metric.key) for detector in detectors])
-    # A live baseline has only scores by site, and both sides of a gain must be computed alike.
-    is_live_by_site = state.is_live and test.is_within_sites
-    if len({*test.owners}) < 2 and not is_live_by_site:
-        sites = test.sites if test.is_within_sites else ()
-        if test.is_within_sites:  # a lost twin has scores of an earlier round, but no final model
-            scores = {name: own for name, own in scores.items() if name in predictions.at_sites}
-        by_case = average_scores_over_twins(scores, test.patients, sites).get(metric.key)
-        if by_case and by_case.values.shape[1] == len(test.patients):
-            return by_case.estimate()
+    if by_case := _collect_case_scores(run, metric):
+        return by_case.estimate()
     return _average_over_sites(predictions) if test.is_within_sites else mean_over_twins
+
+
+def _estimate_parts(run: EvaluatedRun, metric: Metric) -> dict[str, Interval | None]:
+    """Estimate the score of each structure, or return {} without scores for each case."""
+    by_case = _collect_case_scores(run, metric)
+    estimates = {part: by_case.estimate(part) for part in by_case.parts} if by_case else {}
+    return {part: one.interval if one else None for part, one in estimates.items()}
+
+
+def _collect_case_scores(run: EvaluatedRun, metric: Metric) -> PerCaseScores | None:
+    """Return a metric for each test case, if the twins report that for one common test set."""
+    predictions, state = run
+    test = predictions.test
+    # A live baseline has only scores by site, and both sides of a gain must be computed alike.
+    if len({*test.owners}) > 1 or (state.is_live and test.is_within_sites):
+        return None
+    scores = _get_test_scores(state)
+    sites = test.sites if test.is_within_sites else ()
+    if test.is_within_sites:  # a lost twin has scores of an earlier round, but no final model
+        scores = {name: own for name, own in scores.items() if name in predictions.at_sites}
+    by_case = average_scores_over_twins(scores, test.patients, sites).get(metric.key)
+    return by_case if by_case and by_case.values.shape[1] == len(test.patients) else None
+
+
+def _get_test_scores(state: RunState) -> dict[str, Mapping[str, Any]]:
+    rows = state.honest_twin_statuses
+    return {row.name: row.metrics["test"] for row in rows if "test" in row.metrics}
 
 
 def _average_over_sites(predictions: RunPredictionSet) -> Estimate | None:

@@ -70,6 +70,9 @@ def test_segmentation_run_reports_per_structure_and_per_patient_metrics(run: Run
         assert text in page
     assert "Lesion sensitivity by structure" in page
     assert "False positives per scan by structure" in page
+    parts = {name: part[0] for name, part in summary["headline"]["parts"].items() if part}
+    assert sum(parts.values()) / len(parts) == pytest.approx(summary["headline"]["score"][0])
+    assert "true and predicted contours" in page.partition("Limitations")[0]
     assert (folder / "previews" / "ct-02-found.png").is_file()
     assert read_summary(run("again", local_baseline=True))["digest"] == summary["digest"]
 
