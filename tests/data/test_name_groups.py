@@ -17,9 +17,12 @@ from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.layouts.image_folder import is_image
 from p2pftl.data.sources.layouts.names import find_split_in_path
 from p2pftl.data.sources.name_patterns import find_name_groups
+from p2pftl.data.sources.volumes import Volumes
 from p2pftl.hospital.site_plan import load_site_scenario
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.shards import divide_among_twins
 from p2pftl.scenario.starters.template import write_starter_scenario
-from tests.support.data.layouts import make_noise, write_file
+from tests.support.data.layouts import MASK, make_noise, write_file
 
 CLASSES = ("normal", "covid")
 PATTERN = r"(\d+) \("
@@ -200,6 +203,31 @@ def test_split_of_boxes_by_image_is_replaced_by_one_by_group(tmp_path):
     samples = source.list_samples({}, 0).samples
     assert_groups_are_patients([s.patient for s in samples], [names[s.file] for s in samples])
     assert [sample.split for sample in samples] == [""] * 96
+
+
+def test_starter_for_masks_measures_only_the_training_groups(tmp_path, monkeypatch):
+    root = tmp_path / "data"
+    names = write(root, "{leaky}/images/ID_{p:04}_z{z}.png")
+    for name in names:
+        write_file(Path(name.replace("/images/", "/masks/")), MASK)
+    measured = []
+    measure = Volumes.measure_cases
+    monkeypatch.setattr(
+        Volumes,
+        "measure_cases",
+        lambda self, choose: measure(
+            self, lambda cases: measured.extend(choose(cases)) or measured
+        ),
+    )
+    read_starter_pattern(root)
+    scenario = load_scenario(tmp_path / "s.yaml")
+    source = scenario.data.source
+    twins = dict.fromkeys(scenario.topology.build(scenario.seed).names)
+    shards = divide_among_twins(scenario, source.list_samples({}, 0), twins).values()
+    training = {sample.file for shard in shards for sample in shard.train}
+    assert set() < {str(case.image) for case in measured} <= training
+    tested = {names[sample.file] for shard in shards for sample in shard.test}
+    assert tested.isdisjoint(map(names.get, training))
 
 
 def test_one_divided_group_loses_only_its_test_image(tmp_path):

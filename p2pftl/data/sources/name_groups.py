@@ -14,7 +14,7 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.cohort import Group, SiteSource
+from p2pftl.data.cohort import DataSource, Group, SiteSource
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.sources.listing import NO_PATIENTS_NAMED, Listing
 from p2pftl.data.tables import TABLE_SUFFIXES
@@ -63,7 +63,7 @@ def match_group(expression: re.Pattern[str], path: str) -> str:
     return "/".join(parts).casefold()
 
 
-def read_group_pattern(source: SiteSource) -> GroupPattern | None:
+def read_group_pattern(source: DataSource) -> GroupPattern | None:
     """Return the pattern of a data source, or None if it has none.
 
     Raises:

@@ -22,7 +22,13 @@ from p2pftl.core.intervals import Floats
 from p2pftl.core.utils.progress import track_items
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, Sample
+from p2pftl.data.findings import WarningCollector
 from p2pftl.data.holdout.shards import split_into_shards
+from p2pftl.data.manifest import ManifestRow
+from p2pftl.data.patients import pseudonymize_keys
+from p2pftl.data.sources import name_groups
+from p2pftl.data.sources.conflicts import keep_one_split_per_patient
+from p2pftl.data.sources.listing import ListedItem, Listing
 from p2pftl.data.sources.table_patients import unify_sample_patients
 from p2pftl.data.sources.volumes import GREY_WINDOW, Volumes
 from p2pftl.data.volumes.cases import Case
@@ -105,6 +111,8 @@ def _list_training_cases(
             for index, case in enumerate(cases)
         ]
     )
+    if pattern := name_groups.read_group_pattern(scenario.data.source):
+        samples = _group_cases(cases, pattern)
     catalogue = Catalogue(tuple(samples), ("",), synthetic=False, unit="HU")
     data = scenario.data
     settings = data.split, data.test, data.validation, scenario.data_seed, data.left_out_sites
@@ -113,6 +121,23 @@ def _list_training_cases(
     except DataError:  # the plan will explain why the patients cannot be split
         return [case for case in cases if case.split != "test"]
     return [cases[sample.index] for shard in shards.values() for sample in shard.train]
+
+
+def _group_cases(cases: Sequence[Case], pattern: name_groups.GroupPattern) -> list[Sample]:
+    """Return the samples that a run makes of cases with groups in their names."""
+    items = []
+    for index, case in enumerate(cases):
+        row = ManifestRow(case.where, case.image, "", split=case.split, site=case.site)
+        items.append(ListedItem(case.image, index, case.where, (), None, case.patient, (), row))
+    listing = Listing(items, WarningCollector(), "images", "data")
+    name_groups.group_by_names(listing, pattern)
+    name_groups.discard_leaking_split(listing)
+    items = keep_one_split_per_patient(items, listing.notes, listing.unit)
+    keys = pseudonymize_keys([item.patient for item in items])
+    return [
+        Sample("", item.index, 0, key, split=item.row.split, site=item.row.site)
+        for item, key in zip(items, keys, strict=True)
+    ]
 
 
 @dataclass(frozen=True)
