@@ -157,6 +157,7 @@ def _list_paper_tables(results: ComparisonResults) -> Iterator[tuple[str, Table]
         sentences = [
             f"{title}{data}: mean over {results.selected_twins} and {seeds}.",
             tables.describe_intervals(results, *keys),
+            tables.describe_caveats(results.tables[keys[0]]),
         ]
         if results.has_several_variants:
             sentences.append(

@@ -53,10 +53,10 @@ def build_metric_table(results: ComparisonResults, key: str) -> Table:
     headings = "variant", ">seeds", ">mean", ">difference", ">p", "verdict"
     shown = len(headings) if results.has_several_variants else headings.index(">difference")
     lines = [line[:shown] for line in lines] if means else []
-    return Table(headings[:shown], lines, _describe_caveats(rows))
+    return Table(headings[:shown], lines, describe_caveats(rows))
 
 
-def _describe_caveats(rows: Sequence[VariantRow]) -> str:
+def describe_caveats(rows: Sequence[VariantRow]) -> str:
     """Return a caption that names the variants to which each caveat applies."""
     sentences = []
     for caveat in dict.fromkeys(caveat for row in rows for caveat in row.caveats):
