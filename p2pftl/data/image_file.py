@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO, ClassVar, NamedTuple
+from typing import BinaryIO, ClassVar, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -31,6 +31,7 @@ from p2pftl.data.patients import hash_pixels
 from p2pftl.data.slice_geometry import SliceOrientation, fit_into_square
 from p2pftl.data.stored_scan import Rescanner
 
+_Result = TypeVar("_Result")
 FORMATS = {
     ".png": "PNG",
     ".jpg": "JPEG",
@@ -166,9 +167,12 @@ class _StoredImage(NamedTuple):
 
 def _decode_image(path: Path, where: str, *, keep_rgb: bool) -> _StoredImage:
     """Read the pixels of an image file, and reject a damaged or blank image."""
-    with open_image(path, where) as image:
+
+    def read(image: Image.Image) -> _StoredImage:
         _check_image(image, where)
-        stored = read_upright_pixels(image, keep_rgb=keep_rgb)
+        return read_upright_pixels(image, keep_rgb=keep_rgb)
+
+    stored = read_image(path, where, read)
     if not np.ptp(stored.values, axis=(-2, -1)).any():
         raise make_blank_image_error(where)
     return stored
@@ -209,9 +213,8 @@ def _blend_with_black(image: Image.Image) -> Image.Image:
     return image.convert("RGB")
 
 
-@contextmanager
-def open_image(path: Path, where: str) -> Iterator[Image.Image]:
-    """Open an image without decoding the pixels. Pillow's warnings are off inside the context.
+def read_image(path: Path, where: str, read: Callable[[Image.Image], _Result]) -> _Result:
+    """Open an image, and return what `read` makes of it. Pillow's warnings are off meanwhile.
 
     Raises:
         DataError: E301, E307, E308, E315; E330 if the file is damaged, also while it is read
@@ -222,8 +225,7 @@ def open_image(path: Path, where: str) -> Iterator[Image.Image]:
         _identify_image(file, where) as image,
     ):
         try:
-            yield image
-            return
+            return read(image)
         except DataError:
             raise
         except Exception:  # each decoder raises different exception types

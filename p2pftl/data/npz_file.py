@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import math
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO
+from typing import IO, Any, TypeVar
 
 import numpy as np
+import numpy.typing as npt
 from numpy.lib import format as npy
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, P2pftlError
 from p2pftl.data.archives import open_file
 
+Array = npt.NDArray[Any]
+_Result = TypeVar("_Result")
 MEMBER_CAP = 16 * 2**30  # bytes of one array; rows are streamed, never held together
 COUNT_CAP = 5_000_000  # images in one array
 _AGAIN = "download or copy the archive again"
@@ -27,12 +30,15 @@ def is_npz(path: Path) -> bool:
 
 
 def read_array_shapes(path: Path, where: str) -> dict[str, tuple[int, ...]]:
-    """Return the shape of each array of an .npz file, or raise the errors of `open_npz`."""
+    """Return the shape of each array of an .npz file, or raise the errors of `read_npz`."""
+    return read_npz(path, where, _read_shapes)
+
+
+def _read_shapes(archive: zipfile.ZipFile) -> dict[str, tuple[int, ...]]:
     shapes = {}
-    with open_npz(path, where) as archive:
-        for name in (name for name in archive.namelist() if name.endswith(".npy")):
-            with archive.open(name) as stream:
-                shapes[name.removesuffix(".npy")] = _read_header(stream)[0]
+    for name in (name for name in archive.namelist() if name.endswith(".npy")):
+        with archive.open(name) as stream:
+            shapes[name.removesuffix(".npy")] = _read_header(stream)[0]
     return shapes
 
 
@@ -41,17 +47,33 @@ def _read_header(stream: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[np.
     return readers[npy.read_magic(stream)](stream)
 
 
-@contextmanager
-def open_npz(path: Path, where: str) -> Iterator[zipfile.ZipFile]:
-    """Open an .npz file.
+def read_array(
+    path: Path, name: str, where: str, allocate: Callable[..., Array] = np.zeros
+) -> Array:
+    """Read an array of an .npz file row by row, into the result of `allocate(shape, dtype)`.
+
+    Booleans become uint8. The errors are those of `read_npz`, and E331.
+    """
+
+    def read(archive: zipfile.ZipFile) -> Array:
+        with open_array(archive, name, where) as (stream, shape, dtype):
+            array = allocate(shape, np.uint8 if dtype.kind == "b" else dtype.newbyteorder("="))
+            for row in array.reshape(len(array), -1):
+                row[:] = np.frombuffer(stream.read(row.nbytes), dtype)
+        return array
+
+    return read_npz(path, where, read)
+
+
+def read_npz(path: Path, where: str, read: Callable[[zipfile.ZipFile], _Result]) -> _Result:
+    """Open an .npz file, and return what `read` makes of it.
 
     Raises:
         DataError: E301, E307, E308; E330 if it is damaged, also while it is read
     """
     try:
         with open_file(path, where, 4 * MEMBER_CAP) as file, zipfile.ZipFile(file) as archive:
-            yield archive
-            return
+            return read(archive)
     except P2pftlError:
         raise
     except Exception:  # each compression method raises different exception types

@@ -36,7 +36,7 @@ from p2pftl.data.findings import (
 )
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.near_copies import SIGNATURE_BYTES, compute_signature
-from p2pftl.data.npz_file import COUNT_CAP, open_array, open_npz
+from p2pftl.data.npz_file import COUNT_CAP, open_array, read_npz
 from p2pftl.data.patients import hash_pixels
 from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.file_source import FileSource
@@ -272,8 +272,7 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
 
     def decode(self, item: _Part) -> DecodedItem[_PartFacts]:
         (path,) = self.list_files(item)
-        with open_npz(path, item.where) as archive:
-            return self._decode_part(archive, item)
+        return read_npz(path, item.where, partial(self._decode_part, part=item))
 
     def _decode_part(self, archive: zipfile.ZipFile, part: _Part) -> DecodedItem[_PartFacts]:
         name = f"{part.name}_images"

@@ -17,7 +17,7 @@ from PIL import Image, ImageOps
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.image_file import open_image
+from p2pftl.data.image_file import read_image
 from p2pftl.data.volumes.formats import convert_to_labels
 from p2pftl.data.volumes.geometry import Array, Shape
 from p2pftl.data.volumes.pictures import ArrayRow, has_colours, read_array_row, read_pages
@@ -78,11 +78,8 @@ def read_picture_mask(
     if row:
         pixels = read_array_row(path, row.masks, row.number, where)
     else:
-        with open_image(path, where) as image:
-            is_lossy = image.format == "JPEG"
-            pixels = read_pages(image, partial(_read_page, in_colour=in_colour), where)
-            if image.mode == "P" and not in_colour:
-                palette = _pack(np.reshape(image.getpalette() or [], (-1, 3))).tolist()
+        read = partial(_read_file, in_colour=in_colour, where=where)
+        pixels, palette, is_lossy = read_image(path, where, read)
     known = np.array([0, *map(parse_label, declared)])
     levels = unpack_colours(known) if in_colour else known[:, None]
     pixels = _choose_channels(pixels, in_colour)
@@ -108,6 +105,13 @@ def fit_mask_to_picture(labels: Array, shape: Shape, where: str) -> Array:
         raise DataError(codes.MASK_MISMATCH, problem, where=where, fix=fix)
     centres = [(np.arange(side) + 0.5) * step for side, step in zip(shape, factors, strict=True)]
     return labels[np.ix_(*(axis.astype(int) for axis in centres))]
+
+
+def _read_file(image: Image.Image, *, in_colour: bool, where: str) -> tuple[Array, list[int], bool]:
+    """Return the pixels of an open file, their palette, and whether the format is lossy."""
+    pixels = read_pages(image, partial(_read_page, in_colour=in_colour), where)
+    palette = image.getpalette() if image.mode == "P" and not in_colour else None
+    return pixels, _pack(np.reshape(palette or [], (-1, 3))).tolist(), image.format == "JPEG"
 
 
 def _read_page(page: Image.Image, *, in_colour: bool) -> Array:

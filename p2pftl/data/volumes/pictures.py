@@ -19,10 +19,10 @@ from p2pftl.data.findings import SkipReason
 from p2pftl.data.image_file import (
     PIXEL_CAP,
     make_blank_image_error,
-    open_image,
+    read_image,
     read_upright_pixels,
 )
-from p2pftl.data.npz_file import open_array, open_npz
+from p2pftl.data.npz_file import read_array
 from p2pftl.data.volumes.geometry import Array, Shape
 from p2pftl.data.volumes.grid import allocate_array
 
@@ -58,8 +58,7 @@ def read_picture(path: Path, row: ArrayRow | None, where: str) -> tuple[Array, l
     if row:
         pixels = read_array_row(path, row.images, row.number, where)
     else:
-        with open_image(path, where) as image:
-            pixels = read_pages(image, _read_page, where)
+        pixels = read_image(path, where, lambda image: read_pages(image, _read_page, where))
     if pixels.dtype.kind == "f":
         pixels = _scale_floats(pixels, where)
     reasons = [_MADE_GREY] if has_colours(pixels) else []
@@ -114,11 +113,7 @@ def read_array_row(path: Path, name: str, number: int | None, where: str) -> Arr
 @lru_cache(maxsize=4)
 def _load_array(path: Path, name: str, stamp: tuple[int, ...]) -> Array:
     """Decompress an array once, as its rows cannot be read singly. `stamp` is a cache key."""
-    with open_npz(path, "") as archive, open_array(archive, name, "") as (stream, shape, dtype):
-        array = allocate_array(shape, np.uint8 if dtype.kind == "b" else dtype.newbyteorder("="))
-        for row in array:
-            row[:] = np.frombuffer(stream.read(row.nbytes), dtype).reshape(row.shape)
-    return array
+    return read_array(path, name, "", allocate_array)
 
 
 def _read_page(page: Image.Image) -> Array:

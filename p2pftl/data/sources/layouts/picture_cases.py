@@ -7,15 +7,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-import numpy as np
-
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import explain_unsupported_file, is_folder
 from p2pftl.data.files import describe_file_by_position
 from p2pftl.data.findings import DataWarning, NotASliceError, SkipReason, WarningCollector
 from p2pftl.data.manifest import list_table_paths
-from p2pftl.data.npz_file import COUNT_CAP, is_npz, open_array, open_npz, read_array_shapes
+from p2pftl.data.npz_file import COUNT_CAP, is_npz, read_array, read_array_shapes
 from p2pftl.data.patients import name_patient_by_path
 from p2pftl.data.sources.layouts.image_folder import (
     MASK,
@@ -174,13 +172,7 @@ def _read_patient_arrays(
     patients = {}
     for part, images in _index_arrays([*pair_arrays(shapes)], _IMAGE_ARRAY).items():
         if part in arrays and shapes[arrays[part]] == shapes[images][:1]:
-            with (
-                open_npz(file, where) as archive,
-                open_array(archive, arrays[part], where) as (stream, shape, dtype),
-            ):
-                patients[images] = (
-                    np.frombuffer(stream.read(), dtype, shape[0]).astype(str).tolist()
-                )
+            patients[images] = read_array(file, arrays[part], where).astype(str).tolist()
     return patients
 
 
