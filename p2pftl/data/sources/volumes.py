@@ -428,7 +428,8 @@ class Volumes(VolumeSource, NameGroupedSource):
         for index, case in enumerate(listing.cases):
             with finder.notes.skip_on_error("cases", file=case.image):
                 _check_names(case, tuple(decoder.patterns))
-                check_has_mask(case)
+                if listing.labels or listing.structures:  # a wrong path in a table is E301
+                    check_has_mask(case)
                 if files := find_files(case, finder):
                     found.append((index, case, files))
         volumes = [files for _, _, files in found]

@@ -162,7 +162,12 @@ def _sharpen(pixels: Array, known: Array, where: str) -> Array:
         brightest = values.reshape(-1, values.shape[3])[values.sum(3).argmax()]
         levels.append(255 * (2 * brightest > brightest.max()))
     distances = [((values - level) ** 2).sum(3) for level in levels]
-    return np.asarray(np.array(levels)[np.argmin(distances, axis=0)])
+    sharp = np.array(levels)[np.argmin(distances, axis=0)]
+    if np.median(np.abs(sharp - values)) > _SMEAR / 4:
+        problem = "the file is not a mask: it has shades instead of regions"
+        fix = "give label maps, not overlays or probabilities"
+        raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
+    return np.asarray(sharp)
 
 
 def _add_plateaus(values: Array, levels: list[Array]) -> list[Array]:

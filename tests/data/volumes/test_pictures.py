@@ -41,6 +41,7 @@ def make_source(path: Path, **keys: Any) -> Volumes:
         ("images/{}.png", "masks/{}.png"),
         ("set with masks/frames/{}.tif", "set with masks/Ground Truth/{}.png"),
         ("{}.png", "{}_mask.png"),
+        ("images/seg_{}.png", "masks/seg_{}.png"),
         ("img_{}.png", "mask_{}.png"),
         ("CXR_png/a_{}.png", "masks/a_{}_mask.png"),
         ("2d_images/ID_{}.tif", "2d_masks/ID_{}.tif"),
@@ -157,6 +158,14 @@ def test_empty_mask_means_absent_and_spacing_counts_pixels(tmp_path: Path) -> No
     assert cohort.contoured.all()
     assert cohort.window == (127.5, 255)
     assert not source.can_rescan
+
+
+def test_nnunet_pictures_get_the_names_of_their_labels(tmp_path: Path) -> None:
+    data = write_pictures(tmp_path / "data", "imagesTr/c{}_0000.png", "labelsTr/c{}.png")
+    (data / "dataset.json").write_text('{"labels": {"background": 0, "kidney": 1, "liver": 2}}')
+    cohort = read(start_source(data))
+    assert cohort.structures == ("kidney", "liver")
+    np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS)
 
 
 def test_transposed_mask_is_refused(tmp_path: Path) -> None:

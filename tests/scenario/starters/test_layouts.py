@@ -169,11 +169,10 @@ def test_class_folders_with_mask_or_test_in_their_names_are_still_read_as_classe
     assert ({*catalogue.classes}, len(catalogue.samples)) == ({*classes}, 36)
 
 
-def test_images_with_masks_but_no_classes_are_refused_as_segmentation_set():
+def test_images_with_masks_but_no_classes_are_refused_for_classification():
     write_images(DATA, PICTURES, "Kvasir-SEG/images/{n}.png", "Kvasir-SEG/masks/{n}.png")
-    for read in (build_starter, lambda: Images("data").list_samples({}, 0)):
-        with pytest.raises(DataError, match=r"E302.*segmentation"):
-            read()
+    with pytest.raises(DataError, match=r"E302.*segmentation"):
+        Images("data").list_samples({}, 0)
 
 
 def test_patient_folder_in_two_classes_is_one_patient():

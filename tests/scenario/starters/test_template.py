@@ -225,7 +225,7 @@ def test_starter_scenario_does_not_infer_classes_from_ambiguous_folders(folders)
 @pytest.mark.parametrize("folders", ["images annotations", "ct_scans lung_masks"])
 def test_starter_scenario_does_not_take_image_and_mask_folders_for_classes(folders):
     write_folders(folders)
-    with pytest.raises(DataError, match="E302"):
+    with pytest.raises(DataError, match=r"E330.*not a mask"):
         write_starter_scenario("mine", data=DATA)
 
 

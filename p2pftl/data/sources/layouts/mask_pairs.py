@@ -68,6 +68,13 @@ def pair_masks(folders: Mapping[Path, FolderNames], where: str) -> MaskPairs:
     """
     marked = {file for file, names in folders.items() if _is_marked(file, names)}
     index = _PictureIndex({file: folders[file] for file in folders if file not in marked})
+    # A picture such as images/lung_seg_7.png only has the name of its data set.
+    marked -= {
+        file
+        for file in marked
+        if any(map(is_image_folder_name, folders[file][-1:]))
+        and not index.find_pictures(file, folders[file])[0]
+    }
     # A file that is named only after its structure must also look like a mask.
     marked |= {
         file
