@@ -42,7 +42,6 @@ from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.listing import CopyRule, ListedItem, Listing, explain_missing_patients
 from p2pftl.data.volumes.signature import compute_volume_signature
-from p2pftl.reporting.results.suspicion import abbreviate_names
 
 ARCHIVE_PARTS = ("train", "val", "test")
 SIDE_CAP = 4096  # pixels
@@ -54,6 +53,7 @@ _MADE_GREY = DataWarning(
 _LACKS_COLOUR = DataWarning(
     codes.IMAGE_CONVERTED, "the archive looks grey, but the network takes colour images"
 )
+_NAMED_ROWS = 5
 _COLOUR_SAMPLE = 256  # images of each part that are examined for colours
 
 
@@ -121,7 +121,7 @@ class Npz(FileSource):
             for part, own in zip(parts, found, strict=True)
             for row in own.blank
         ]
-        problem = f"are blank, and are used as published: {abbreviate_names(blank)}"
+        problem = f"are blank, and are used as published, such as {', '.join(blank[:_NAMED_ROWS])}"
         notes.add_counted_warning(codes.CONSTANT_IMAGE, problem, len(blank), len(items), "images")
         has_colours = any(facts.colourings.any() for facts in found)
         if has_colours != self.reads_colour:

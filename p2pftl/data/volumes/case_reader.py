@@ -299,8 +299,9 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         found.has_colours |= any(label.startswith("#") for label in mask.names.values())
         self._add_regions(split_label_map(labels, mask.names), mask.names, by_file, found)
         # Most slices show only some structures, so a label that is missing is absent.
-        for structure in () if by_file else numbered:
-            found.regions.setdefault(structure, join_regions([]))
+        if not by_file:
+            for structure in numbered:
+                found.regions.setdefault(structure, join_regions([]))
 
     def _add_regions(
         self,

@@ -136,12 +136,12 @@ def _read_affine(image: Any) -> Affine:
 
 
 def _read_segments(image: Any) -> dict[tuple[int, int], str]:
-    fields = {key: image.GetMetaData(key) for key in image.GetMetaDataKeys()}
+    fields: dict[str, str] = {key: image.GetMetaData(key) for key in image.GetMetaDataKeys()}
     segments = {}
     for key, name in fields.items():
         if match := re.fullmatch(r"Segment(\d+)_Name", key):
             # Before Slicer 4.11, each segment had its own layer.
-            layer = fields.get(f"Segment{match[1]}_Layer", match[1])
+            layer = fields.get(f"Segment{match[1]}_Layer") or match[1]
             value = fields.get(f"Segment{match[1]}_LabelValue", 1)
             segments[int(layer), int(value)] = name
     return segments

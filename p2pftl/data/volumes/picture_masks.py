@@ -58,7 +58,7 @@ def parse_label(name: str) -> int:
 
 def unpack_colours(labels: Array) -> Array:
     """Convert numbers 0xRRGGBB [...] to colours [..., 3] uint8."""
-    return (labels[..., None] >> np.array([16, 8, 0]) & 255).astype(np.uint8)
+    return np.asarray(labels[..., None] >> np.array([16, 8, 0]) & 255, np.uint8)
 
 
 def read_picture_mask(

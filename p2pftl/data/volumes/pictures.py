@@ -75,9 +75,10 @@ def has_colours(pixels: Array) -> bool:
 
 def read_pages(image: Image.Image, read: Callable[[Image.Image], Array], where: str) -> Array:
     """Return all pages of an open picture as [pages, rows, columns, 1 or 3], or raise E330."""
-    pages = []
+    pages: list[Array] = []
     size = image.size
-    for page in ImageSequence.Iterator(image) if image.format == "TIFF" else [image]:
+    stored = ImageSequence.Iterator(image) if image.format == "TIFF" else [image]
+    for page in stored:
         if page.size != size or len(pages) * math.prod(size) > 4 * PIXEL_CAP:
             problem = "the pages of the file are too many, or differ in size"
             fix = "store one image per file"

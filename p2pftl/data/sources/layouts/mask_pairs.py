@@ -122,7 +122,7 @@ class _PictureIndex:
         """Return the pictures that a mask fits, each with a rank, and its structure's name."""
         for words, suffix in _list_picture_names(mask):
             for place, folder, subfolder in _list_places(names, words):
-                ranks = {}
+                ranks: dict[Path, int] = {}
                 name = ""
                 for other, files in self._places.get(place, {}).items():
                     if rank := _rank_folders(folder, other):
