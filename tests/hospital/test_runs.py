@@ -17,6 +17,7 @@ from p2pftl.core import codes, events
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.reporting.results.event_log import read_events
 from tests.support.data.ct_volume import make_volume, write_nifti
+from tests.support.data.mask_pictures import make_picture, save
 from tests.support.hospital.copies import read_split
 from tests.support.hospital.nodes import (
     SCENARIO,
@@ -188,13 +189,18 @@ def test_run_command_rejects_mixing_live_and_simulation_options(
 
 
 @pytest.mark.slow
-def test_live_site_trains_segmentation_on_local_volumes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("pictures", [False, True])
+def test_live_site_trains_segmentation_on_local_volumes(tmp_path: Path, pictures: bool) -> None:
     for seed in range(8):
         case, (hu, mask) = tmp_path / "north" / "ab"[seed % 2] / f"case-{seed}", make_volume(seed)
-        write_nifti(case / "ct.nii.gz", hu)
-        write_nifti(case / "liver.nii.gz", (mask > 0).astype("int16"))
+        if pictures:
+            save(case / "ct.png", make_picture(seed)[0])
+            save(case / "liver.png", make_picture(seed)[1] > 0)
+        else:
+            write_nifti(case / "ct.nii.gz", hu)
+            write_nifti(case / "liver.nii.gz", (mask > 0).astype("int16"))
     init_one_site(tmp_path)
-    data = {"use": "volumes", "structures": {"liver": "liver"}}
+    data = {"use": "volumes", "structures": {"liver": "liver"}, "pictures": pictures}
     result = run_one_site(tmp_path, task="segmentation", data=data, model={})
     assert result.exit_code == 0, result.output
     (run,) = tmp_path.glob("north/site/lung-*")

@@ -17,7 +17,7 @@ EXTRAS = {
     "onnx": "onnx onnxruntime onnxscript",
     "pandas": "pandas",
     "tensorboard": "tensorboard",
-    "volumes": "highdicom nibabel",
+    "volumes": "highdicom nibabel SimpleITK",
     "wandb": "wandb",
 }
 
