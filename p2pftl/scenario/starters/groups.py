@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.npz_file import is_npz
 from p2pftl.data.sources.layouts.image_folder import is_image
 from p2pftl.data.sources.name_patterns import NameGroups, find_name_groups
 from p2pftl.scenario.starters.recognised_data import RecognisedData
@@ -18,7 +19,8 @@ def add_name_groups(data: RecognisedData) -> tuple[RecognisedData, str]:
     Returns:
         The data with the key `group_pattern` and a description of the groups, or `data` and "".
     """
-    are_pictures = data.origins and all(is_image(Path(one.file)) for one in data.origins)
+    files = [Path(one.file) for one in data.origins]
+    are_pictures = len({*files}) > 1 and all(is_image(file) or is_npz(file) for file in files)
     if data.has_patients or not are_pictures:
         return data, ""
     groups = find_name_groups(data.origins, data.path, data.classes)

@@ -82,7 +82,7 @@ _DECLARATION_HINT = """\
 _PICTURE_SOURCES = ("images", "coco_boxes", "npz")
 _PATIENTS_NOTE = (
     "no patients are named; if they have several images each, scores will be too high: name them"
-    " in data.manifest, or at least set data.block"
+    " in {}"
 )
 _ROUNDS_COMMENT = "in each round, every twin learns from its own images, then from the other twins"
 _NO_MASKS_NOTE = (
@@ -190,7 +190,7 @@ def write_starter_scenario(
     _write_text(path, text)
     masks_note = _fit_to_masks(path, found, table, sites) if found.use == "volumes" else ""
     # Collect the advice that the command prints.
-    note = _PATIENTS_NOTE if found.use == "images" and not found.has_patients else ""
+    note = _warn_of_unknown_patients(found)
     note = "; ".join(filter(None, (sites.note, note, found.note, masks_note)))
     twins = f"; {len(sites.training_twins)} twins, by {sites.kind}" if sites.twins else ""
     missing = list_missing_packages("pretrained")
@@ -222,6 +222,15 @@ def _fit_to_masks(path: Path, data: RecognisedData, table: Path, sites: SiteTwin
         return _NO_MASKS_NOTE
     _write_text(path, _render_scenario(path, data, table, sites, derived))
     return ""
+
+
+def _warn_of_unknown_patients(data: RecognisedData) -> str:
+    if data.has_patients:
+        return ""
+    if data.use == "images":
+        return _PATIENTS_NOTE.format("data.manifest, or at least set data.block")
+    place = "arrays such as train_patients" if is_npz(data.path) else "a table image,mask,patient"
+    return _PATIENTS_NOTE.format(place) if "pictures" in data.keys else ""
 
 
 def _choose_method(data: RecognisedData) -> str:

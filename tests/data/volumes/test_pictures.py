@@ -168,6 +168,27 @@ def test_nnunet_pictures_get_the_names_of_their_labels(tmp_path: Path) -> None:
     np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS)
 
 
+@pytest.mark.parametrize(
+    "name", ["{role}/case{}_{}.png", "p{}/{role}/{}.png", "case{}_slice{}.npz"]
+)
+@pytest.mark.parametrize("is_private", [False, True])
+def test_slices_of_a_patient_are_grouped_by_their_names(
+    tmp_path: Path, name: str, is_private: bool
+) -> None:
+    data = tmp_path / "data"
+    data.mkdir()
+    for k in range(3 * COUNT):
+        pixels, mask = make_picture(k)
+        if name.endswith("npz"):
+            np.savez(data / name.format(*divmod(k, 3)), image=pixels, label=mask)
+        else:
+            save(data / name.format(*divmod(k, 3), role="images"), pixels)
+            save(data / name.format(*divmod(k, 3), role="masks"), mask)
+    catalogue = replace(start_source(data), independent_patients=is_private).list_samples({}, 0)
+    assert (catalogue.group, catalogue.objection) == ("group", None)
+    assert [one.patient for one in catalogue.samples] == [f"p{1 + k // 3:04d}" for k in range(24)]
+
+
 def test_transposed_mask_is_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="E342"):
         read(make_source(write_pictures(tmp_path, encode=np.transpose)))
