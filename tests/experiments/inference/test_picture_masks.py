@@ -19,11 +19,11 @@ def test_pictures_and_arrays_get_the_same_masks_with_the_training_labels(tmp_pat
     data = write_pictures(tmp_path / "data", encode=values.take)
     source = {"use": "volumes", "pictures": True, "path": str(data), "spacing": [1, 2, 2]}
     scenario = {
-        "rounds": 1,
+        "rounds": 4,
         "topology": {"use": "complete", "twins": 2},
         "data": {**source, "structures": {"bright": "200", "dim": "9"}},
         "task": {"use": "segmentation", "patch": [24, 24]},
-        "training": {"optimizer": "adam", "lr": 0.01, "steps": 40, "batch": 2},
+        "training": {"optimizer": "adam", "lr": 0.01, "steps": 20, "batch": 2},
     }
     run_locally(write_scenario(tmp_path, scenario), out=tmp_path / "run")
     file = min((tmp_path / "run/models").rglob("*.safetensors"))
