@@ -137,7 +137,7 @@ def _find_feature_maps(blocks: Sequence[str], shapes: dict[str, tuple[int, ...]]
     halved = [path for path, shape in shapes.items() if shape[2:] == (TRIAL_SIZE // 2,) * 2]
     stem = [path for path in halved if not path.startswith(tuple(f"{block}." for block in blocks))]
     if stem:
-        ends.setdefault(2, stem[-1])
+        ends[2] = stem[-1]
     return ends
 
 
