@@ -31,7 +31,8 @@ def compute_partial_label_loss(
     Args:
         logits: output of the network, [B, 1 + structures, ...]
         balance: a voxel weighs 1 / (voxels of its class in the batch) ** balance in the
-            cross-entropy
+            cross-entropy. This share of the Dice loss is -log(Dice), whose gradient does not vanish
+            for a structure that is missed (Wong et al. 2018, https://arxiv.org/abs/1809.00076).
     """
     classes = logits.shape[1]
     masks = targets.masks.to(logits.device).flatten(1)
@@ -52,5 +53,7 @@ def compute_partial_label_loss(
     overlap = (torch.bmm(marginal[:, None], is_true)[:, 0, 1:] * contoured).sum(0)
     total = ((probabilities.sum(1) + counts)[:, 1:] * contoured).sum(0)
     dice = (2 * overlap + SMOOTHING) / (total + SMOOTHING)
+    if balance:
+        dice = (1 - balance) * dice + balance * (1 + dice.log())
     is_present = (counts[:, 1:] * contoured).sum(0) > 0
     return cross_entropy + 1 - (dice * is_present).sum() / is_present.sum().clamp(min=1)

@@ -92,7 +92,7 @@ class Segmentation(NetworkTask):
         patches: number of patches sampled from each volume in a training step
         focus: fraction of the patches that are placed on a randomly chosen structure. The others
             are placed anywhere
-        balance: class balancing of the cross-entropy, from 0 (all voxels weigh the same) to 1 (all
+        balance: class balancing of the loss, from 0 (all voxels weigh the same) to 1 (all
             classes in a batch weigh the same). Higher values learn small structures sooner, but
             make twins that contoured different structures drift apart
         width: number of channels in the U-Net's first level. null means 8, or 16 for volumes. The

@@ -18,6 +18,7 @@ from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.segmentation.policy import Segmentation
 from tests.support import hub
 from tests.support.data.mask_pictures import write_pictures
+from tests.support.experiments.task_cases import VOLUMES
 from tests.support.runs import CliResult, keep_fast, run_locally, write_scenario
 
 MODEL = "run/models/ct-01.safetensors"
@@ -102,7 +103,7 @@ def test_transfer_policy_decides_which_encoder_layers_change(tmp_path: Path, tra
         {"knowledge": "mutual", "rounds": 2},
         {"method": "scaffold", "training": {"steps": 2}},
         {"transfer_baseline": True},
-        {"privacy": {"epsilon": 8, "unit": "image"}},
+        {"privacy": {"epsilon": 8}, "data": VOLUMES},
     ],
     ids=lambda changes: next(iter(changes)),
 )

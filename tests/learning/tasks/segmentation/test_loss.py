@@ -26,7 +26,8 @@ def test_segmentation_loss_is_cross_entropy_plus_dice_when_fully_labelled(balanc
         for k in (1, 2)
     ]
     weight = MASKS.flatten().bincount() ** -balance
-    expected = cross_entropy(logits, MASKS, weight) + 1 - sum(dice) / 2
+    losses = [(1 - balance) * (1 - own) - balance * own.log() for own in dice]
+    expected = cross_entropy(logits, MASKS, weight) + sum(losses) / 2
     torch.testing.assert_close(
         compute_partial_label_loss(logits, targets(True, True), balance), expected
     )
