@@ -158,7 +158,7 @@ def _check_volumes(scenario: Scenario) -> Iterator[Conflict]:
         )
         yield Conflict("model.backbone", problem, fix)
     embedding = () if isinstance(scenario.model, PretrainedSpec) else ("model.embedding",)
-    for key in (*embedding, "device", "arrivals"):
+    for key in (*embedding, "arrivals"):
         value, default = read_setting(scenario, key)
         if value != default:
             yield Conflict(key, problem)

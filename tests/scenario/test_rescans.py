@@ -32,7 +32,8 @@ SETTINGS = {
     "phantom_mm": 300,
 }  # fmt: skip
 SLICES = ("dicom", "studies", "pictures", "dicom boxes", "coco")
-WITHOUT_DEVICE = ("nifti", "series", "masks", "domains")
+VOLUMES = ("nifti", "series", "masks")
+WITHOUT_DEVICE = ("domains",)
 WITHOUT_HU = ("plain pictures", "npz")
 WITH_HEADERS = ("dicom", "studies", "dicom boxes", "series", "domains")
 IMAGE_INCIDENTS = {
@@ -62,7 +63,10 @@ def sources(tmp_path_factory):
 
 
 def read(federation, twin="ct-01", part="train"):
-    cohort = federation.scenario.data.source.read(getattr(federation.shards[twin], part))
+    return flatten(federation.scenario.data.source.read(getattr(federation.shards[twin], part)))
+
+
+def flatten(cohort):
     images = cohort.volumes if hasattr(cohort, "volumes") else cohort.pixels
     return np.concatenate([image.ravel() for image in images], dtype=float)
 
@@ -74,7 +78,7 @@ def build_link(scenario):
 
 def read_at(link, t):
     link.advance(t)
-    return link.current_data().cohorts["train"].pixels.astype(float)
+    return flatten(link.current_data().cohorts["train"])
 
 
 def test_settings_and_incidents_under_test_are_all_that_exist():
@@ -82,7 +86,7 @@ def test_settings_and_incidents_under_test_are_all_that_exist():
     assert {*IMAGE_INCIDENTS, *STATE_INCIDENTS, "outage"} == {*FAULT_KINDS}
 
 
-@pytest.mark.parametrize("kind", [*SLICES, *WITHOUT_DEVICE, *WITHOUT_HU])
+@pytest.mark.parametrize("kind", [*SLICES, *VOLUMES, *WITHOUT_DEVICE, *WITHOUT_HU])
 @pytest.mark.slow_after_first
 def test_each_setting_changes_stored_images_or_is_refused_or_noted(kind, sources, tmp_path):
     plain = build_federation(make_scenario(tmp_path, sources[kind]))
@@ -121,19 +125,20 @@ def test_each_scan_setting_changes_synthetic_images_without_a_rescan(sources, tm
 
 
 @pytest.mark.parametrize("arrivals", [None, {"rate": 3600, "start": 1}], ids=["fixed", "arrivals"])
-@pytest.mark.parametrize("kind", [*SLICES, *WITHOUT_DEVICE, *WITHOUT_HU, "synthetic"])
+@pytest.mark.parametrize("kind", [*SLICES, *VOLUMES, *WITHOUT_DEVICE, *WITHOUT_HU, "synthetic"])
 @pytest.mark.slow
 def test_each_incident_changes_images_or_state_or_is_refused_or_noted(
     kind, arrivals, sources, tmp_path
 ):
     def build(*incidents):
-        if kind in SLICES:  # so that the healthy scanner rescans too, with its daily errors
+        if kind in SLICES + VOLUMES:  # the healthy scanner then rescans too, with its daily errors
             incidents += ({"kind": "hu_step", "twin": "ct-01", "at": 1, "hu": 0},)
         return make_scenario(
             tmp_path, sources[kind], device=DEVICE, arrivals=arrivals, incidents=incidents
         )
 
-    if kind in WITHOUT_DEVICE or (arrivals and sources[kind].get("task") == "detection"):
+    is_fixed = kind in VOLUMES or sources[kind].get("task") == "detection"
+    if kind in WITHOUT_DEVICE or (arrivals and is_fixed):
         with pytest.raises(ScenarioError, match=r"E128 \S+ (device|arrivals)"):
             build()
         return
@@ -289,6 +294,18 @@ def test_incident_without_arrivals_adds_to_twin_ends_and_survives_restart(source
     assert np.mean(read_at(link, 17) - before) == pytest.approx(0, abs=3)
 
 
+@pytest.mark.parametrize("kind", VOLUMES)
+@pytest.mark.slow_after_first
+def test_incident_shifts_stored_volumes_until_their_quarantine(kind, sources, tmp_path):
+    step = {"kind": "hu_step", "twin": "ct-01", "at": 3, "hu": 100}
+    link = build_link(
+        make_scenario(tmp_path, sources[kind], device={"day_s": 10}, incidents=[step])
+    )
+    before = read_at(link, 2)
+    assert (read_at(link, 4) - before)[before > 0] == pytest.approx(100, abs=20)
+    assert np.array_equal(read_at(link, 11), before)
+
+
 def test_local_baseline_of_private_run_gets_the_same_images_after_an_incident(sources, tmp_path):
     step = {"kind": "hu_step", "twin": "ct-01", "at": 1, "hu": 100}
     keys = {"method": "gossip_lda", "privacy": {"epsilon": 8}, "device": DEVICE, "rounds": 2}
@@ -312,7 +329,13 @@ def test_quarantine_takes_back_images_that_an_incident_rescanned(sources, tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("kind", "method"), [("dicom", "gossip"), ("studies", "gossip_lda"), ("dicom boxes", "gossip")]
+    ("kind", "method"),
+    [
+        ("dicom", "gossip"),
+        ("studies", "gossip_lda"),
+        ("dicom boxes", "gossip"),
+        ("nifti", "gossip_lda"),
+    ],
 )
 @pytest.mark.slow
 def test_rescans_change_the_trained_model_despite_warm_caches(kind, method, sources, tmp_path):

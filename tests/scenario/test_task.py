@@ -44,7 +44,7 @@ def test_pretraining_scenario_with_different_model_width_is_rejected(
     [
         (VOLUMES, "use task: segmentation"),
         ({"task": "segmentation"}, "learns from volumes with masks"),
-        ({**SEGMENTATION, "device": "{}"}, "single slices"),
+        ({**SEGMENTATION, "arrivals": "{}"}, "single slices"),
         (
             {**SEGMENTATION, "data": "{use: synthetic_volumes, split: dirichlet}"},
             "the data have no classes",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Literal
 
@@ -81,6 +81,17 @@ class VolumeCohort:
 
     def __len__(self) -> int:
         return len(self.volumes)
+
+    def select(self, rows: Sequence[int]) -> VolumeCohort:
+        """Return a cohort with only the volumes in `rows`, without copying their voxels."""
+        return replace(
+            self,
+            volumes=[self.volumes[row] for row in rows],
+            masks=[self.masks[row] for row in rows],
+            contoured=self.contoured[[*rows]],
+            originals=[self.originals[row] for row in rows] if self.originals else (),
+            patients=None if self.patients is None else self.patients[[*rows]],
+        )
 
     def get_patients(self) -> npt.NDArray[np.int64]:
         """Return the patient number of each volume, [N].

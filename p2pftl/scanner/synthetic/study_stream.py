@@ -33,6 +33,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
 from p2pftl.data.split import majority_label
 from p2pftl.data.stored_scan import StoredScan
+from p2pftl.data.volumes.cohort import Volume, VolumeCohort
 from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 from p2pftl.scanner.synthetic.rescan import Rescan, attach_rescan, rescan_cohort
 
@@ -42,7 +43,7 @@ SECONDS_PER_HOUR = 3600.0
 VISIBLE_HU = 2.0
 VISIBLE_OUTPUT = 0.05
 
-Pixels = npt.NDArray[np.number]
+Pixels = npt.NDArray[np.number] | Sequence[Volume]
 ScannerChange = tuple[float, str]
 """Virtual time in s, and name of the change."""
 
@@ -318,16 +319,15 @@ class StudyArchive:
             return initial
         if not selected:
             return initial.select(())
-        pixels = np.concatenate(
-            [self._read_pixels(self.patients[key], study) for key, study in selected]
-        )
-        rows: list[int] = []
-        for key, study in selected:
-            start = len(rows)
-            rows += self.patients[key].rows
+        rows = [row for key, _ in selected for row in self.patients[key].rows]
+        studies = [self._read_pixels(self.patients[key], study) for key, study in selected]
+        cohort: Cohort = _replace_pixels(initial.select(rows), studies)
+        start = 0
+        for (_, study), own in zip(selected, studies, strict=True):
             if study.number >= 0:
-                self._pixels_by_study[study.number] = pixels[start : len(rows)]
-        return replace(initial.select(rows), pixels=pixels)
+                self._pixels_by_study[study.number] = _get_pixels(cohort)[start : start + len(own)]
+            start += len(own)
+        return cohort
 
     def _read_pixels(self, patient: ArchivedPatient, study: AcquiredStudy) -> Pixels:
         """Return the pixels of a study, simulating the scan if they are not in memory."""
@@ -335,7 +335,7 @@ class StudyArchive:
             return self._pixels_by_study[study.number]
         stored = self.initial_cohorts[patient.part].select(patient.rows)
         if study.number < 0:
-            return stored.pixels
+            return _get_pixels(stored)
         generator = make_generator(self.seed, "arrivals", self.name, "image", study.number)
         return reacquire_patient(
             self.source, patient.samples, stored, study, self.usual_scanner, generator
@@ -352,11 +352,13 @@ class StudyArchive:
             middle = len(patient.rows) // 2
             before = self._read_pixels(patient, INITIAL_STUDY)[middle]
             after = self._read_pixels(patient, study)[middle]
-            pair = replace(
-                self.initial_cohorts[patient.part],
-                pixels=np.stack([before, after]),
-                labels=np.full(2, patient.label),
-            )
+            initial = self.initial_cohorts[patient.part]
+            labels = np.full(2, patient.label)
+            if self.source.has_masks or self.source.volume_slices:
+                slices = [volume[len(volume) // 2] for volume in (before, after)]
+                pair = Cohort(np.stack(slices), labels, "HU", initial.window)
+            else:
+                pair = replace(initial, pixels=np.stack([before, after]), labels=labels)
             path = self._preview_folder / f"{self.name}-{change}.png"
             write_comparison(pair, path, f"{self.name}: {change}")
 
@@ -405,6 +407,16 @@ class RescannedArchive(StudyArchive):
         return StudyArrival(t, sum(map(len, self.initial_cohorts.values())), "train")
 
 
+def _get_pixels(cohort: Cohort | VolumeCohort) -> Pixels:
+    return cohort.volumes if isinstance(cohort, VolumeCohort) else cohort.pixels
+
+
+def _replace_pixels(cohort: Any, studies: Sequence[Any]) -> Any:
+    if isinstance(cohort, VolumeCohort):  # its volumes differ in shape
+        return replace(cohort, volumes=[volume for study in studies for volume in study])
+    return replace(cohort, pixels=np.concatenate(studies))
+
+
 def _differ_visibly(one: HardwareCondition, other: HardwareCondition) -> bool:
     water = 1000 * (one.gain - other.gain)
     errors = water, one.offset - other.offset, one.cupping - other.cupping, one.ring - other.ring
@@ -429,7 +441,7 @@ def reacquire_patient(
         usual: the scanner's settings before any incident
 
     Returns:
-        Pixels [k, n, n] in the unit of `stored`
+        Slices [k, n, n] or k volumes, in the unit of `stored`
 
     Raises:
         ScenarioError: E118 or E336 if stored images cannot be given the new settings
@@ -445,13 +457,13 @@ def reacquire_patient(
         ).hu.numpy()
     change = _find_change(study, usual, seed=int(generator.integers(2**63)))
     if change == Rescan(kernels=change.kernels, seed=change.seed):
-        return stored.pixels
+        return _get_pixels(stored)
     declared = StoredScan(kvp=usual.kvp, mas=usual.mas / usual.pitch, slice_mm=usual.slice_mm)
     if source.can_rescan:
         change = replace(change, declared=declared)
-        return source.read(attach_rescan(source, samples, change)).pixels
+        return _get_pixels(source.read(attach_rescan(source, samples, change)))
     if stored.unit != "HU":
-        return stored.pixels
+        return _get_pixels(stored)
     # The twin has not rescanned the images of a custom source, so all its settings describe them.
     declared = replace(declared, kernels=(usual.kernel,), mas=usual.mas * usual.dose / usual.pitch)
     return rescan_cohort(stored, replace(change, declared=declared)).pixels

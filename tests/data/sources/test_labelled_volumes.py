@@ -210,7 +210,7 @@ def test_torchvision_video_model_is_accepted_for_3d_volumes(
     [
         {"model": "resnet18"},
         {"model": {"embedding": "all"}},
-        {"device": {}},
+        {"arrivals": {}},
         {"task": "masked_images"},
         {"task": "segmentation"},
     ],

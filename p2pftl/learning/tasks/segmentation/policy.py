@@ -119,7 +119,6 @@ class Segmentation(NetworkTask):
     unsupported: ClassVar[Mapping[str, str]] = {
         **{key: text for key, text in UNSUPPORTED_SETTINGS.items() if key != "model.backbone"},
         "training.shift": "the training patches are already taken at random positions",
-        "device": "simulated scanners act on single slices, and the data are volumes",
         "arrivals": "new studies are single slices without masks, and the data are volumes",
     }
     has_class_logits: ClassVar[bool] = True
