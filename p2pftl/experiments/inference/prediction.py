@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import csv
 import io
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,14 +18,14 @@ import numpy.typing as npt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
-from p2pftl.core.utils.progress import track_items
+from p2pftl.core.utils.progress import track_activity, track_items
 from p2pftl.data.archives import find_archive, is_folder, list_files_and_zip_members
 from p2pftl.data.boxes import Boxes
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Cohort
 from p2pftl.data.colour import LACKS_COLOUR, MADE_GREY
 from p2pftl.data.dicom.decoders import SliceDecoder, SliceMetadata, measure_pixel_mm
-from p2pftl.data.dicom.folder import FolderReader
+from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import describe_file_by_position
@@ -492,14 +493,31 @@ def _read_slices(
     notes += reader.notes.format_warnings()
 
 
+def _stream_headers(reader: FolderReader, files: Sequence[ListedFile]) -> Iterator[ListedSlice]:
+    """Yield the slices of the chosen series, with the headers of one batch or study at a time."""
+    groups = [files[start : start + BATCH] for start in range(0, len(files), BATCH)]
+    if reader.choice != SeriesChoice():  # the choice compares the series of a study
+        studies = defaultdict(list)
+        for entry in chain.from_iterable(map(reader.read_headers, groups)):
+            if entry.header.frame == 0:
+                studies[entry.header.patient, entry.header.study].append(entry.file)
+        groups = [*studies.values()]
+        reader.notes.totals["slices"] = 0  # they are counted again below
+    done = 0
+    with track_activity("predicting slices") as activity:
+        for group in groups:
+            activity.update(done, len(files))
+            slices = reader.read_headers(group)
+            chosen = {*map(id, reader.choose_series(slices))}  # a filter, to keep the file order
+            yield from (entry for entry in slices if id(entry) in chosen)
+            done += len(group)
+
+
 def _decode_slices(
     reader: FolderReader, files: Sequence[ListedFile], size: int, rescan: Rescanner | None
 ) -> Iterator[tuple[InputOrigin, SliceMetadata, Array]]:
     """Yield each usable slice with its pixels, [size, size] int16 HU; a file is decoded once."""
-    slices = reader.read_headers(files)
-    chosen = {*map(id, reader.choose_series(slices))}  # only a filter, to keep the file order
-    slices = [entry for entry in slices if id(entry) in chosen]
-    for file, group in groupby(track_items("predicting slices", slices), key=lambda s: s.file):
+    for file, group in groupby(_stream_headers(reader, files), key=lambda s: s.file):
         entries = [*group]
         with reader.notes.skip_on_error("slices", len(entries)):
             decoded = SliceDecoder(size).decode(file, rescan)

@@ -7,6 +7,7 @@ and only the network's outputs are kept.
 from __future__ import annotations
 
 import tempfile
+from array import array
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -216,15 +217,15 @@ def _predict(
     reference: _Pass | None = None,
 ) -> _Pass:
     """Run the model on all images. With a `reference`, keep the image that differs most from it."""
-    outputs: list[list[float]] = []
-    checksums = []
+    outputs = array("d")
+    checksums = array("q")
     unfamiliar = 0
     example = None
     largest_shift = 0.0
     for cohort in data.read(change):
         for place, row in enumerate(predict_cohort(model, prepare_input(model, cohort))):
-            number = len(outputs)
-            outputs.append(row[OUTPUTS].tolist())
+            number = len(checksums)
+            outputs.extend(row[OUTPUTS])
             checksums.append(crc32(cohort.pixels[place].tobytes()))
             unfamiliar += row.get(UNFAMILIAR, False)
             if reference and number < len(reference.outputs):
@@ -236,7 +237,9 @@ def _predict(
         problem = "the model's outputs for these data are not finite"
         fix = "use p2pftl predict to see the model's predictions"
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(model.path), fix=fix)
-    return _Pass(np.array(outputs), np.array(checksums), unfamiliar, example)
+    return _Pass(
+        np.reshape(outputs, (len(checksums), -1)), np.array(checksums), unfamiliar, example
+    )
 
 
 def _pool(cases: Cases, scored: _Pass) -> Floats:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -131,13 +132,12 @@ class _Unlabelled:
         self._images = choose_preprocessing(model, [path])
         self._level = choose_grouping_level(model, self._images, None)
         self._notes = [f"found no labels for this model, so all images are used ({reason})"]
-        self._case_keys: list[str] = []
-        self._series_keys: list[str] = []
-        self._patient_keys: list[str] = []
+        self._numbers: dict[str, int] = {}
+        self._keys = array("q")  # for each image, the numbers of its case, series and patient
         self._has_patients = True
 
     def read(self, change: Rescan | None) -> Iterator[Cohort]:
-        is_first = not self._case_keys
+        is_first = not self._keys
         notes = self._notes if is_first else []
         if change:
             named = {name: Kernel(group) for name, group in self._images.get("kernels", {}).items()}
@@ -150,15 +150,16 @@ class _Unlabelled:
             yield cohort
 
     def list_cases(self) -> Cases:
-        patients = encode_keys_as_integers(self._patient_keys)
+        keys, series, patients = (encode_keys_as_integers(self._keys[k::3]) for k in range(3))
+        names = [*self._numbers]
+        patient_keys = (names[number] for number in self._keys[2::3])
         has_patients = self._has_patients
-        files = [Sample(key, 0, 0, key) for key in self._patient_keys if is_image(Path(key))]
+        files = [Sample(key, 0, 0, key) for key in patient_keys if is_image(Path(key))]
         if files and len(files) == len(patients) and (groups := find_name_groups(files)):
             patients = encode_keys_as_integers(groups.keys)
             has_patients = groups.pattern.unit in WHOLE_PATIENTS
         bags = None
         if self._level != "image" and (pooling := self._model.pooling):
-            keys, series = map(encode_keys_as_integers, (self._case_keys, self._series_keys))
             bags = Bags(self._model.label_unit, keys, series, pooling)
             patients = np.asarray(patients[bags.first_rows])
         return Cases(bags, patients, has_patients, self._notes)
@@ -169,10 +170,10 @@ class _Unlabelled:
         case = row["file"]
         if self._level != "image":
             case = "".join(name_group(row, self._level).values()) or folder
-        self._case_keys.append(case)
-        self._series_keys.append(row.get("series") or folder)
         if origin.header and not is_placeholder_id(origin.header.patient):
-            self._patient_keys.append(name_patient(origin.header))
+            patient = name_patient(origin.header)
         else:
-            self._patient_keys.append(row.get("study") or case)
+            patient = row.get("study") or case
             self._has_patients = False
+        for key in (case, row.get("series") or folder, patient):
+            self._keys.append(self._numbers.setdefault(key, len(self._numbers)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 from functools import cache
 from pathlib import Path
@@ -13,6 +14,8 @@ import pytest
 import p2pftl
 from p2pftl.cli.models import what_if
 from p2pftl.core.errors import P2pftlError
+from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.experiments.inference import prediction
 from p2pftl.reporting.results.what_if import Outcome, WhatIfResult
 from p2pftl.scanner.qa.verdicts import QaLimits
 from tests.support.data.ct_file import SECRET
@@ -144,3 +147,17 @@ def test_tolerance_ends_at_first_failure_and_never_widens_a_qa_limit():
     result = WhatIfResult({}, False, 1, 1, "image", 1, {}, outcomes, 0.05, QaLimits(), ())
     found = [(t.tolerated, t.exceeded, t.is_certain, t.limit) for t in result.list_tolerances()]
     assert found == [(0.25, None, True, 1 / 1.2**2), (-50, None, True, -5), (2, 4, False, 2)]
+
+
+@pytest.mark.parametrize("series", [None, {"pick": "best"}])
+def test_headers_in_memory_do_not_grow_with_the_folder(series, train, root, monkeypatch):
+    def count_headers():
+        return sum(type(one) is SliceHeader for one in gc.get_objects())
+
+    monkeypatch.setattr(prediction, "BATCH", 2)
+    images = {"slices": None, "unit": "HU", "size": 32, "window": (0, 400), "series": series}
+    before = count_headers()
+    batches = prediction.read_input_batches([root / "dicom"], images, "study", [])
+    next(batches)
+    assert count_headers() - before <= 4
+    assert 2 + sum(len(cohort) for _, cohort in batches) == 3 * PATIENTS
