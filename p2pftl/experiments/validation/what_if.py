@@ -124,13 +124,17 @@ def run_what_if(model: TrainedModel, path: Path, options: WhatIfOptions) -> What
             if the images cannot be rescanned as asked; E3xx if they cannot be read
     """
     _check_task(model)
-    trials = _list_trials(model, options)
     notes = [*model.list_notes(), *check_dataset_range(model)]
     outcomes = []
     examples = {}
     refusals = {}
     with tempfile.TemporaryDirectory() as scratch:
         data = open_data(model, path, Path(scratch))
+        trained_window = model.card["input"].get("hu_window")
+        window = options.hu_window or data.hu_window or trained_window
+        if window and trained_window and tuple(window) != tuple(trained_window):
+            notes.append("the pictures show another CT window than those of training")
+        trials = _list_trials(options, window)
         with_previews = data.is_synthetic or options.previews
         before = _predict(model, data)
         cases = data.list_cases()
@@ -183,12 +187,11 @@ def _check_task(model: TrainedModel) -> None:
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(model.path), fix=fix)
 
 
-def _list_trials(model: TrainedModel, options: WhatIfOptions) -> list[_Trial]:
+def _list_trials(options: WhatIfOptions, window: Sequence[float] | None) -> list[_Trial]:
     """List each change alone and, if several settings have one value each, their combination."""
     if options.is_sweep:
         kernels = (*BUILT_IN_KERNELS, *options.kernels)
         options = replace(options, dose=SWEEP_DOSES, kernel=kernels, hu_offset=SWEEP_OFFSETS)
-    window = options.hu_window or model.card["input"].get("hu_window")
     declared = StoredScan.declare(
         options.original_kernel, options.pixel_mm, (window[0], window[1]) if window else None
     )

@@ -61,6 +61,7 @@ class RescannableData(Protocol):
     """Images that can be read in batches, always in the same order."""
 
     is_synthetic: bool
+    hu_window: tuple[float, float] | None
 
     def read(self, change: Rescan | None) -> Iterator[Cohort]:
         """Yield all images, rescanned with `change` unless it is None."""
@@ -95,6 +96,7 @@ class _Labelled:
             data = replace(data, source=Dicom("", source.size, cache_folder=None))
         self._data = data
         self.is_synthetic = data.catalogue.synthetic
+        self.hu_window = source.declared_scan.hu_window if source.declared_scan else None
 
     def read(self, change: Rescan | None) -> Iterator[Cohort]:
         data = self._data
@@ -125,6 +127,7 @@ class _Labelled:
 
 class _Unlabelled:
     is_synthetic = False
+    hu_window: tuple[float, float] | None = None
 
     def __init__(self, model: TrainedModel, path: Path, reason: str = "a single file") -> None:
         self._model = model

@@ -161,3 +161,12 @@ def test_headers_in_memory_do_not_grow_with_the_folder(series, train, root, monk
     next(batches)
     assert count_headers() - before <= 4
     assert 2 + sum(len(cohort) for _, cohort in batches) == 3 * PATIENTS
+
+
+@pytest.mark.slow
+def test_window_of_the_data_takes_precedence_over_that_of_the_model(train, root, tmp_path):
+    data = {"use": "images", "manifest": str(root / "pictures.csv"), "hu_window": [0, 60_000]}
+    make_scenario(tmp_path, {"data": data})
+    model = p2pftl.load_model(train("pictures"))
+    assert model.what_if(tmp_path / "s.yaml", hu_offset=200).flips[1] == 0  # one grey level
+    assert model.what_if(root / "pictures.csv", hu_offset=200).flips[1] > 0
