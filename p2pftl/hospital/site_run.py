@@ -326,9 +326,11 @@ class _SiteRun:
         # Leave a marker file, so that the next start knows that the federation is over.
         declined = list_declined_members(self.node.presence)
         if self._is_over and declined and get_today() <= self.admission.ends:
+            ended.degraded = True
             ended.lines.append(
-                f"the sum lacks the share of {', '.join(declined)}, which declined. It completes"
-                f" at no further cost if all its sites run their nodes by {self.admission.ends}"
+                f"the sum needs {', '.join(declined)}, which declined. An open sum completes at no"
+                f" further cost if all sites run their nodes by {self.admission.ends}. Otherwise"
+                " the organiser can add a site"
             )
         elif self._is_over and not (declined or self.node.presence.list_unfinished_twins()):
             (self.folder / FINISHED_FILE).touch()
@@ -408,6 +410,8 @@ class _SiteRun:
         """Return whether the node may stop because no other member needs it any more."""
         node = self.node
         board = self.node.board
+        if self._sums_batches:
+            unfinished = sorted({*unfinished} - node.presence.find_stranded_twins())
         # A member that has paid for a sum can get the total only from a running twin.
         if not self._has_report or (unfinished and (self._stays or self._sums_batches)):
             return False
@@ -648,10 +652,13 @@ class _SiteRun:
             tuple(plan.settings.metrics.keys) if site.config.limits.share_scores else (),
             is_private=plan.scenario.releases_private_statistics,
         )
-        for event in earlier:
-            if event.twin == name:
-                accumulator(event)
         outline = self.admission.file.terms.outline
+        needs_total = plan.scenario.sends_statistics_once and outline.secure_sum
+        for event in earlier:
+            # A twin that gave up on the sum tries again, so the others must not see it as done.
+            gave_up = needs_total and not accumulator.sum_sizes
+            if event.twin == name and not (gave_up and isinstance(event, events.TwinDone)):
+                accumulator(event)
         has_noise = accumulator.is_private
         least = site.config.limits.find_min_patients(has_noise=has_noise)
         factory = make_live_participant_factory(

@@ -54,6 +54,24 @@ class PresenceTracker:
         twins = members.confirmed_participants.keys() & expected
         return sorted(twins - self.find_finished_twins() - {CLOUD})
 
+    def find_declined_relays(self, card: SiteCard) -> set[str]:
+        """Return the relays between this site and another, if only sites that declined are left."""
+        board = self.board
+        own = board.members.cards.get(board.site)
+        if own is None or card.site == own.site:
+            return set()
+        routes = [{*one.via} for one in (own, card) if not one.url]
+        return set().union(*(route for route in routes if route <= board.declines.keys()))
+
+    def find_stranded_twins(self) -> set[str]:
+        """Return the awaited twins that are out of reach, as their declined relays are offline."""
+        stranded: set[str] = set()
+        for card in self.list_awaited_cards():
+            relays = self.find_declined_relays(card)
+            if relays and not any(map(self.board.is_online, relays)):
+                stranded |= card.seats.keys()
+        return stranded
+
     def group_other_twins_by_site(self, name: str) -> dict[str, list[TwinStatus]]:
         """Return the statuses of the other twins that are running, by site."""
         by_site: dict[str, list[TwinStatus]] = {}

@@ -116,7 +116,10 @@ class SecureSumWaitStatus(StrictModel):
                 "p2pftl federate --update FILE --remove SITE",
             )
         elif self.missing_sites:
-            advice = "The organiser can add a site with:"
+            advice = (
+                "After a decline, a run without cycles soon ends, and can be started again. The"
+                " organiser can add a site with:"
+            )
             command = "p2pftl federate --update FILE --add CARD"
             yield "Too few sites are left for a secure sum", advice, command
         elif others and self.is_open:
@@ -200,7 +203,7 @@ def get_secure_sum_wait_status(presence: PresenceTracker) -> SecureSumWaitStatus
     missing_sites = 0 if roster else max(0, outline.secure_sum - len(sites))
     is_idle = is_spreading or (has_sum and not (roster or has_patients))
     board = presence.board
-    awaited = awaited or dict.fromkeys(_find_broken_links(presence, cards), "link")
+    awaited = awaited or dict.fromkeys(_find_broken_links(presence, cards, running), "link")
     for site in awaited.keys() & board.declines:
         if not board.is_online(site) and (roster or is_for_scores):
             awaited[site] = "declined"
@@ -216,16 +219,42 @@ def get_secure_sum_wait_status(presence: PresenceTracker) -> SecureSumWaitStatus
 
 
 def list_declined_members(presence: PresenceTracker) -> list[str]:
-    """Return the sites that have declined, but are needed for the open first sum of a fixed run."""
-    releases = _list_releases(presence)
-    has_total = any(release.sums or release.awaits_scores for release in releases.values())
-    if has_total or presence.outline.rounds_per_cycle:
+    """Return the sites that have declined, but are needed for the first sum of a fixed run.
+
+    Such a site is on the open roster, passes messages on, or leaves too few others. A run with
+    cycles lasts until its end date anyway.
+    """
+    board = presence.board
+    if not (board.declines and _awaits_only_sum(presence)):
         return []
+    if _are_too_few_left(presence):
+        return sorted(board.declines)
+    releases = _list_releases(presence)
     payers = presence.find_awaited_twins() & releases.keys()
     roster = {name for twin in payers for name in releases[twin].open_sum}
-    board = presence.board
-    members = {card.site for card in board.members.listed.cards if roster & card.seats.keys()}
-    return sorted(members.intersection(board.declines))
+    members = board.members.listed.cards
+    needed = {card.site for card in members if roster & card.seats.keys()}
+    cards = presence.list_awaited_cards()
+    staying = {name for card in members if card.site not in board.declines for name in card.seats}
+    needed.update(_find_broken_links(presence, cards, staying))
+    needed.update(*map(presence.find_declined_relays, cards))
+    return sorted(needed.intersection(board.declines))
+
+
+def _awaits_only_sum(presence: PresenceTracker) -> bool:
+    """Return whether a run without cycles has a secure sum of statistics, and no total yet."""
+    releases = _list_releases(presence).values()
+    has_total = any(release.sums or release.awaits_scores for release in releases)
+    outline = presence.outline
+    return bool(releases and outline.secure_sum) and not (has_total or outline.rounds_per_cycle)
+
+
+def _are_too_few_left(presence: PresenceTracker) -> bool:
+    """Return whether no sum is open, and too few sites are left to begin one."""
+    releases = _list_releases(presence)
+    holders = presence.find_awaited_twins() | presence.find_running()
+    is_open = any(releases[name].open_sum for name in holders & releases.keys())
+    return not is_open and len(presence.list_awaited_cards()) < (presence.outline.secure_sum or 0)
 
 
 def _was_ready(releases: Mapping[str, StatisticsSharingStatus], card: SiteCard) -> bool:
@@ -288,13 +317,14 @@ def _explain_site(presence: PresenceTracker, card: SiteCard) -> WaitReason | Non
     return None if "ready" in cohorts else "empty"
 
 
-def _find_broken_links(presence: PresenceTracker, cards: list[SiteCard]) -> list[str]:
+def _find_broken_links(
+    presence: PresenceTracker, cards: list[SiteCard], running: set[str]
+) -> list[str]:
     """Find the offline sites whose absence disconnects the network of participating twins.
 
     The participating twins are those of `cards`.
     """
     needed = {name for card in cards for name in card.seats}
-    running = presence.find_running()
     reached = set(sorted(needed)[:1])
     while True:
         neighbours = {one for name in reached for one in presence.outline.receivers.get(name, ())}
@@ -354,7 +384,10 @@ class SecureSumScheduler:
             return False
         if progress.is_called:
             return True
-        is_over = bool(presence.find_finished_twins() & presence.find_awaited_twins())
+        finished = presence.find_finished_twins()
+        if presence.board.declines and _awaits_only_sum(presence):
+            finished = presence.find_finished_online_twins()  # the others can start again
+        is_over = bool(finished & presence.find_awaited_twins())
         is_over &= not list_declined_members(presence)
         is_due = self._is_retry_due(
             now, is_over or not get_secure_sum_wait_status(presence).is_blocked
@@ -375,6 +408,9 @@ class SecureSumScheduler:
             is_stuck = get_secure_sum_wait_status(presence).loses_scores
         else:
             is_stuck = bool(declined) and self._is_first_sum_stuck(declined)
+        outline = presence.outline
+        if outline.secure_sum and not outline.rounds_per_cycle and presence.find_stranded_twins():
+            is_stuck |= progress.needs_round or not presence.has_available_partner(self._name)
         if self._has_waited_enough(now, is_stuck):
             return True
         if declined or progress.status.sums or not self._has_asked_finished_twins:
@@ -406,6 +442,8 @@ class SecureSumScheduler:
         board = presence.board
         if presence.find_finished_online_twins() & presence.find_awaited_twins():
             return True  # that twin has given up already
+        if _are_too_few_left(presence):
+            return True
         # A site that hears nobody cannot tell whether the sum goes on elsewhere.
         unfinished = set(presence.list_unfinished_twins())
         others = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -42,9 +43,12 @@ def hear_statuses(
     twins: list[TwinStatus],
     absent: tuple[str, ...] = (),
     declined: tuple[str, ...] = (),
+    relay: str = "",
 ) -> StatusBoard:
     """Return the board of north, once it has heard one status of each site in `NAMES`."""
-    sites = Sites.create(folder, NAMES)
+    sites = Sites.create(
+        folder, NAMES, dict.fromkeys({*NAMES} - {*relay.split(",")}, relay) if relay else {}
+    )
     north, *others = (
         StatusBoard(
             name, sites.by_name[name].keys.signing, sites.list_members(), 60, {name: twin}.copy
@@ -61,7 +65,7 @@ def hear_statuses(
     return north
 
 
-def read_advice(folder: Path, twins: list[TwinStatus], **sites: tuple[str, ...]) -> str:
+def read_advice(folder: Path, twins: list[TwinStatus], **sites: Any) -> str:
     north = hear_statuses(folder, twins, **sites)
     return " ".join(
         get_secure_sum_wait_status(PresenceTracker(north, OUTLINE)).format_lines("north")
@@ -151,3 +155,31 @@ def test_first_sum_is_given_up_only_for_declined_member_that_stays_off(
     progress = StatisticsSharingProgress(release, needs_round=True)
     verdicts = [scheduler.should_give_up(now, progress) for now in (0, 119, 121)]
     assert verdicts == [False, False, ends]
+
+
+STAR = {"receivers": dict.fromkeys(NAMES, ("west",)) | {"west": NAMES[:3]}}
+
+
+@pytest.mark.parametrize(
+    ("changes", "relay", "absent", "ends"),
+    [
+        ({}, "", ("west",), False),
+        ({"secure_sum": 4}, "", (), True),
+        ({"secure_sum": 4, "new_studies": 1}, "", (), False),
+        (STAR, "", ("west",), True),
+        (STAR, "", (), False),
+        ({}, "west", NAMES[1:], True),
+        ({}, "west", (), False),
+        ({}, "west,east", NAMES[1:], False),
+    ],
+)
+def test_decline_before_any_roster_ends_a_fixed_run_only_if_no_sum_is_possible(
+    tmp_path: Path, changes: dict[str, Any], relay: str, absent: tuple[str, ...], ends: bool
+) -> None:
+    release = StatisticsSharingStatus(cohort="ready")
+    twins = [TwinStatus(state="idle", release=release)] * 4
+    board = hear_statuses(tmp_path, twins, absent, ("west",), relay)
+    outline = OUTLINE.model_copy(update={"new_studies": None} | changes)
+    scheduler = SecureSumScheduler("north", PresenceTracker(board, outline))
+    progress = StatisticsSharingProgress(release, needs_round=True)
+    assert [scheduler.should_give_up(now, progress) for now in (0, 121)] == [False, ends]

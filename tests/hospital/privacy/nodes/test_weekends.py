@@ -64,7 +64,7 @@ def read_public_card(site: PrivateSite) -> Any:
 
 
 def create_federation(
-    tmp_path: Path, sites: Sequence[str] = NAMES, **privacy: object
+    tmp_path: Path, sites: Sequence[str] = NAMES, twins: int = 0, **privacy: object
 ) -> Federation:
     private = make_private(tmp_path)
     private["privacy"] |= privacy
@@ -74,7 +74,7 @@ def create_federation(
         sites=" ".join(sites),
         rounds=3,
         secure_aggregation={},
-        topology={"use": "complete", "twins": len(sites)},
+        topology={"use": "complete", "twins": twins or len(sites)},
         pace={"use": "synchronous", "deadline": DEADLINE},
         **private,
     )
@@ -186,6 +186,37 @@ def test_runs_end_without_declined_member_and_complete_the_sum_after_its_return(
         site.start(federation)
     check_one_sum(sites, payers=others)
     assert [*read_public_card(others[0])["privacy"]["members"].values()] == [*NAMES[:2]]
+
+
+@pytest.mark.parametrize("stays", [True, False], ids=["too few", "only relay leaves"])
+def test_decline_before_any_roster_ends_the_runs_at_no_cost(
+    stays: bool, four_sites: list[PrivateSite], tmp_path: Path
+) -> None:
+    federation = create_federation(tmp_path, sites=NAMES[:3], twins=4)
+    north, *others = sites = four_sites[:3]
+    north.start(federation)
+    seal_and_start(others, federation)
+    for site in others:
+        site.wait_for_status("north (has not sealed")
+    north.run("site", "decline", "--yes")
+    for site in others:
+        site.wait_for_status("north has declined")
+    if not stays:
+        north.running.close()
+    assert [site.wait_for_exit() for site in others] == [3, 3]
+    assert [site.count_booked() for site in sites] == [0] * 3
+    if stays:  # the experiment goes on with a further site
+        assert north.wait_for_exit() == 3
+        west = four_sites[3]
+        north.run("federate", "--update=../lung.federation", "--add=../west/west.card")
+        card = open_site(west.folder).make_card().fingerprint
+        for site in others:
+            join_and_seal(site.home, federation.file, federation.fingerprint)
+            site.run("site", "confirm", "west", "--accept", card)
+        seal_and_start([west], federation)
+        for site in sites:
+            site.start(federation)
+        check_one_sum(four_sites[1:], payers=four_sites[1:])
 
 
 @pytest.mark.parametrize("returns", [True, False], ids=["node returns", "node stays off"])
