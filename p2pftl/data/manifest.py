@@ -161,7 +161,7 @@ def parse_manifest(
     if has_labels and not columns:
         required.append("label")
     table.require_columns(required, header)
-    table = _drop_unused_aliases(table, required, is_dicom=allow_ids)
+    table = drop_unused_aliases(table, required, is_dicom=allow_ids)
     warnings = [*table.findings, *table.check_aliases(STANDARD_COLUMNS)]
     warnings += further.check_table(table, at_site=at_site)
     rows: list[ManifestRow] = []
@@ -236,7 +236,7 @@ def find_id_column(table: Table) -> tuple[str, str]:
     return column, id_field
 
 
-def _drop_unused_aliases(table: Table, required: Sequence[str], *, is_dicom: bool) -> Table:
+def drop_unused_aliases(table: Table, required: Sequence[str], *, is_dicom: bool) -> Table:
     """Remove the standard columns that were recognised by an alias, but do not apply."""
     for standard in ("file", "label"):
         if standard not in required:

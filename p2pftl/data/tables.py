@@ -278,9 +278,18 @@ def _decode_text(raw: bytes, name: str) -> tuple[str, tuple[DataWarning, ...]]:
         return raw.decode("utf-16" if has_mark else "utf-8-sig"), ()
     with suppress(UnicodeDecodeError):
         guess = f"the table is read as Windows-1252; if names look wrong, {_SAVE_AGAIN}"
-        return raw.decode("cp1252"), (GuessedEncodingWarning(codes.INVALID_MANIFEST, guess),)
+        lines = raw.removeprefix(codecs.BOM_UTF8).splitlines(keepends=True)
+        text = "".join(map(_decode_line, lines))
+        return text, (GuessedEncodingWarning(codes.INVALID_MANIFEST, guess),)
     problem = "the table has an unknown encoding"
     raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=_SAVE_AGAIN)
+
+
+def _decode_line(line: bytes) -> str:
+    """Decode a line alone, so that a line in another encoding changes no other patient's ID."""
+    with suppress(UnicodeDecodeError):
+        return line.decode()
+    return line.decode("cp1252")
 
 
 def _split_cells(text: str, delimiter: str, name: str) -> list[tuple[int, list[str]]]:

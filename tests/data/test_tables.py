@@ -88,7 +88,5 @@ def test_patient_ids_are_not_normalised_under_differential_privacy(tmp_path: Pat
     assert number_patients(catalogue.samples).tolist() == [0, 1, 2, 1]
     names = tuple(identity.patient[0] for identity in catalogue.identities)
     assert names == make_sample_identity(["007", "8", "7.0", "8"], ()).patient
-    catch_image_error(
-        lambda: list_images(tmp_path, "label,subject,site", lines, independent_patients=True),
-        "E306",
-    )
+    guessed = list_images(tmp_path, "label,subject,site", lines[:2], independent_patients=True)
+    assert str(guessed.objection).startswith("E306")

@@ -55,8 +55,8 @@ def refuse_blocks(block: int | None, key: str = "data.block") -> None:
         raise DataError(codes.PRIVACY_LEAK, problem, where=key, fix=fix)
 
 
-def refuse_guessed_table(findings: Iterable[DataWarning]) -> None:
-    """Raise E306 for a guess about a whole table that could change the patients' keys."""
+def object_to_guessed_table(findings: Iterable[DataWarning]) -> DataError | None:
+    """Return E306 for a guess about a whole table that could change the patients' keys."""
     for finding in findings:
         if isinstance(finding, PatientAliasWarning):
             guess = finding.problem
@@ -67,12 +67,8 @@ def refuse_guessed_table(findings: Iterable[DataWarning]) -> None:
         else:
             continue
         problem = f"{guess}, but differential privacy must not rely on a guess"
-        raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
-
-
-def has_patient_column(table: Table) -> bool:
-    """Return whether the header has a column `patient`. A line must then fill it to be used."""
-    return "patient" in table.header
+        return DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
+    return None
 
 
 def locate_lines(table: Table, root: Path) -> dict[int, Path]:
@@ -96,7 +92,7 @@ def divide_table(
     lines = defaultdict(list)
     for number, path in locate_lines(table, root).items():
         own = cells[number]
-        key = own["patient"] if has_patient_column(table) else find_key(path, own)
+        key = own["patient"] if "patient" in own else find_key(path, own)
         lines[key].append(number)
     return {key: table.select_lines(numbers) for key, numbers in lines.items() if key}
 

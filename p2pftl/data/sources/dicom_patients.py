@@ -13,8 +13,8 @@ from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cells import normalize_id
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patient_alone
-from p2pftl.data.manifest import find_id_column, list_table_paths
-from p2pftl.data.sources.by_patient import has_patient_column, locate_lines
+from p2pftl.data.manifest import drop_unused_aliases, find_id_column, list_table_paths
+from p2pftl.data.sources.by_patient import locate_lines
 from p2pftl.data.tables import Table
 
 
@@ -38,14 +38,14 @@ def divide_slices(
         for entry in _read_headers(list_table_paths(root), reader):
             patients[_find_key(entry)].slices.append(entry)
         return patients
-    cells = dict(table.lines)
+    cells = dict(drop_unused_aliases(table, (), is_dicom=True).lines)
     matches = [*_match_lines(root, table, reader)]
     ambiguous = set()
     if find_id_column(table)[1]:
         owners = {number: entry.header.patient for entry, number in matches}
         ambiguous = {number for entry, number in matches if owners[number] != entry.header.patient}
     for entry, number in matches:
-        key = cells[number]["patient"] if has_patient_column(table) else _find_key(entry)
+        key = cells[number]["patient"] if "patient" in cells[number] else _find_key(entry)
         if key and number not in ambiguous:
             patients[key].slices.append(entry)
             patients[key].lines.add(number)

@@ -99,7 +99,6 @@ class FileSource(SiteSource):
     ) -> Catalogue:
         """Read and clean each patient alone. The survey only gives warnings and objections."""
         notes = survey.notes
-        by_patient.refuse_guessed_table(notes.findings)
         classes = self._name_classes_of_survey(survey)
         division = self.divide_by_patient(classes)
         readers = {key: own for key, own in division.items() if not isinstance(own, DataError)}
@@ -112,6 +111,7 @@ class FileSource(SiteSource):
         notes.raise_collected_errors()
         listing = replace(survey, items=items)
         objection = next((own for own in division.values() if isinstance(own, DataError)), None)
+        objection = by_patient.object_to_guessed_table(notes.findings) or objection
         try:
             by_patient.check_readings_agree(survey, patients)
             by_patient.check_patients_are_distinct(listing, self)

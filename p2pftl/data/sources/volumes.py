@@ -203,8 +203,8 @@ class Volumes(VolumeSource, NameGroupedSource):
 
     def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
         """Divide the cases by their column `patient`, PatientID or path."""
-        # A faulty line is an error here, because a repeated line would displace another patient's.
-        listing = self._list_cases(None)
+        # The survey reports the faulty lines.
+        listing = self._list_cases(WarningCollector(), per_patient=True)
         if listing.guess:
             problem = f"{listing.guess}, but differential privacy must not rely on a guess"
             fix = "list the pictures in a table with the columns image,mask,patient,split"
@@ -226,7 +226,7 @@ class Volumes(VolumeSource, NameGroupedSource):
         }
         if listing.has_unnamed_lines:
             problem = "some lines name no patient, but differential privacy needs all or none"
-            fix = "fill the column patient"
+            fix = "fill the column patient, or remove it"
             return {
                 **readers,
                 "": DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix),
@@ -407,10 +407,10 @@ class Volumes(VolumeSource, NameGroupedSource):
             signature=own.facts.volume.signature,
         )
 
-    def _list_cases(self, notes: WarningCollector | None) -> CaseList:
-        if self.pictures:
-            return list_picture_cases(self.path, self.manifest, notes).select_sites(self.sites)
-        return list_cases(self.path, self.manifest, self.site_by, notes).select_sites(self.sites)
+    def _list_cases(self, notes: WarningCollector, *, per_patient: bool = False) -> CaseList:
+        read = list_picture_cases if self.pictures else partial(list_cases, site_by=self.site_by)
+        listing = read(self.path, self.manifest, notes=notes, per_patient=per_patient)
+        return listing.select_sites(self.sites)
 
     def _index_cases(
         self, listing: CaseList, decoder: CaseDecoder, finder: VolumeFinder

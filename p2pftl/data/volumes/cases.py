@@ -80,7 +80,7 @@ class CaseList:
         complete: whether every structure was checked in every case, so that none is unknown
         structures: names of the mask files, if the data set has one file per structure
         channel: index of the CT channel, if the data set has several channels
-        has_unnamed_lines: whether a table names the patients of only some cases
+        has_unnamed_lines: whether a table's column `patient` has an empty cell
         guess: what was decided by comparing the cases, which differential privacy forbids, or ""
     """
 
@@ -133,6 +133,8 @@ def list_cases(
     table: str | None,
     site_by: SiteKind = "institute",
     notes: WarningCollector | None = None,
+    *,
+    per_patient: bool = False,
 ) -> CaseList:
     """List the cases of a data set without opening volumes.
 
@@ -140,15 +142,16 @@ def list_cases(
         path: folder of the files, or a table
         table: CSV table whose files are relative to `path`, or None
         notes: records the faulty lines of a table. By default they are an error.
+        per_patient: whether a line may repeat the image of another patient's line
 
     Raises:
         DataError: E301, E307, E308, E330, E334
     """
     root = Path(path).expanduser()
     if table:
-        return _read_cases_table(table, root, notes)
+        return _read_cases_table(table, root, notes, per_patient)
     if root.is_file():
-        return _read_cases_table(path, root.parent, notes)
+        return _read_cases_table(path, root.parent, notes, per_patient)
     if (root / NNUNET_FILE).is_file():
         return _list_nnunet_cases(path, root)
     if is_totalsegmentator(root):
@@ -208,10 +211,12 @@ def _parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) -
     return Case(where, image, mask, patient, site, split, structures, None, tuple(more))
 
 
-def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) -> CaseList:
+def _read_cases_table(
+    table: str, root: Path, notes: WarningCollector | None, per_patient: bool
+) -> CaseList:
     """Read the cases from a CSV table with the columns TABLE_COLUMNS."""
     cases = []
-    images: dict[Path, int] = {}
+    images: dict[tuple[str, Path], int] = {}
     content = read_table(table, allow_ragged=True)
     content.require_columns(("image", "mask"), TABLE_COLUMNS)
     collector = notes or WarningCollector("refuse")
@@ -219,7 +224,8 @@ def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) ->
     for number, cells in content.lines:
         with collector.skip_on_error("lines", file=root / cells["image"]):
             case = _parse_case(cells, root, table, number)
-            if (first := images.setdefault(case.image, number)) != number:
+            owner = cells.get("patient", "") if per_patient else ""
+            if (first := images.setdefault((owner, case.image), number)) != number:
                 problem = "the same image is in an earlier line"
                 fix = f"it is already in line {first}; keep one of the lines"
                 raise DataError(codes.INVALID_MANIFEST, problem, where=case.where, fix=fix)
@@ -243,9 +249,8 @@ def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) ->
         warnings += (
             DataWarning(codes.PATIENT_IDENTITY, problem, unnamed, len(content.lines), "lines"),
         )
-    return CaseList(
-        tuple(cases), {}, warnings, names_patients, has_unnamed_lines=names_patients and unnamed > 0
-    )
+    has_gaps = "patient" in content.columns and unnamed > 0
+    return CaseList(tuple(cases), {}, warnings, names_patients, has_unnamed_lines=has_gaps)
 
 
 def _list_nnunet_cases(path: str, root: Path) -> CaseList:

@@ -9,8 +9,9 @@ from __future__ import annotations
 import itertools
 import zlib
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from hypothesis import strategies as st
 
 from p2pftl.core.errors import DataError
 from p2pftl.core.plugins.registry import find_policy, list_policies
-from p2pftl.data.bags import Pooling
+from p2pftl.data.bags import Pooling, group_rows
 from p2pftl.data.cohort import Sample, SiteSource, list_bags, number_patients
 from p2pftl.data.sources import by_patient, dicom_patients
 from p2pftl.data.sources.listing import ListedItem
@@ -31,6 +32,7 @@ from p2pftl.hospital import site_plan
 from p2pftl.hospital.ledger.exclusions import record_withdrawn_samples
 from p2pftl.hospital.live_scenario import load_scenario_from_dict
 from p2pftl.hospital.membership.site import SiteLimits, SiteTwin, create_site
+from p2pftl.hospital.privacy.sealed_cohort import hash_samples
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.lda.site_rows import SiteRows
 from p2pftl.learning.privacy.settings import group_privacy_units
@@ -76,9 +78,17 @@ class Bench:
         }
         self.site = create_site(folder / "site", config)
 
-    def load(self, scans: Sequence[Scan], mode: str, **changes: Any) -> Federation:
+    def load(
+        self,
+        scans: Sequence[Scan],
+        mode: str,
+        edit: Callable[[bytes], bytes] = bytes,
+        **changes: Any,
+    ) -> Federation:
         folder = next(self.folders)
         data = write_cohort(folder, self.layout, scans) | {"test": 0.4, "validation": 0.1}
+        for table in folder.glob("*.csv"):
+            table.write_bytes(edit(table.read_bytes()))
         values = {
             "name": "dirty",
             "seed": 1,
@@ -236,6 +246,39 @@ def test_cohort_that_needs_a_decision_across_patients_is_refused(
 ) -> None:
     with pytest.raises(DataError, match=code):
         Bench(tmp_path, "picture table").load(make_scans(1) + make_scans(2, [fault]), mode)
+
+
+def add_first_line(table: bytes, patient: bytes) -> bytes:
+    """List the first image once more, for another patient."""
+    header, first, *rest = table.splitlines()
+    return b"\n".join([header, first.replace("ü1".encode(), patient), first, *rest])
+
+
+@pytest.mark.parametrize("layout", ["picture table", "dicom table", "masked volumes"])
+@pytest.mark.slow_after_first
+def test_table_edit_after_the_seal_changes_no_other_patient(tmp_path: Path, layout: str) -> None:
+    bench = Bench(tmp_path, layout)
+    scans = [replace(one, patient=f"id{k}") for k in range(1, 6) for one in make_scans(k)]
+
+    def list_patients(mode: str, edit: Callable[[bytes], bytes]) -> set[frozenset[bytes]]:
+        loaded = bench.load(scans, mode, lambda text: edit(text.replace(b",id", ",ü".encode())))
+        digests = hash_samples(bench.site, loaded.catalogue)
+        groups = group_rows(one.patient for one in loaded.catalogue.samples)
+        return {frozenset(digests[row] for row in rows) for rows in groups}
+
+    sealed = list_patients("unsealed", bytes)
+    assert len(sealed) == 5
+    guessed: list[Callable[[bytes], bytes]] = [
+        lambda text: text.replace(b"patient", b"subject"),
+        lambda text: text.decode().encode("cp1252"),
+        lambda text: add_first_line(text, "é".encode("cp1252")),
+    ]
+    for edit in guessed:
+        assert sealed <= list_patients("sealed", edit)
+        with pytest.raises(DataError, match="E306"):
+            list_patients("unsealed", edit)
+    for patient in (b"other", b"one,cell too many", b"x" * 999):
+        assert sealed <= list_patients("sealed", partial(add_first_line, patient=patient))
 
 
 def test_folder_with_accession_number_of_two_patients_is_refused(tmp_path: Path) -> None:
