@@ -49,6 +49,12 @@ def divide_slices(
         if key and number not in ambiguous:
             patients[key].slices.append(entry)
             patients[key].lines.add(number)
+    if "file" in table.aliases and find_id_column(table.select_lines(()))[1] == "patient":
+        # `find_id_column` compares the lines to choose between these two columns.
+        problem = "each line may label a file or a whole patient, and privacy must not guess which"
+        fix = "rename the column of the file names to file, or remove it"
+        error = DataError(codes.PATIENT_IDENTITY, problem, where=f"{table.name}:1", fix=fix)
+        return {**patients, "": error}
     if not ambiguous:
         return patients
     problem = "several patients have the id in this line, so it belongs to none of them"

@@ -281,6 +281,15 @@ def test_table_edit_after_the_seal_changes_no_other_patient(tmp_path: Path, layo
         assert sealed <= list_patients("sealed", partial(add_first_line, patient=patient))
 
 
+def test_table_whose_meaning_one_more_line_would_change_is_refused(tmp_path: Path) -> None:
+    def rename(text: bytes) -> bytes:
+        return text.replace(b"file,patient", b"filename,PatientID")
+
+    scans = [make_scans(person)[0] for person in range(1, 5)]
+    with pytest.raises(DataError, match="E306"):
+        Bench(tmp_path, "dicom table").load(scans, "unsealed", rename)
+
+
 def test_folder_with_accession_number_of_two_patients_is_refused(tmp_path: Path) -> None:
     scans = make_scans(1) + make_scans(PERSON, ["foreign study"])
     with pytest.raises(DataError, match="E334"):
