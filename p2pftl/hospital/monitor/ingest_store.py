@@ -260,7 +260,7 @@ class IngestStore:
         return self.was_key_seen(f"closed {key}")
 
     def close_studies(self, oldest: float) -> None:
-        """Keep only the exams of the studies whose last image came before a POSIX time.
+        """Keep only the tube loads of the studies whose last image came before a POSIX time.
 
         Their exams can no longer be corrected, so later files must count as duplicates.
         """
@@ -278,6 +278,22 @@ class IngestStore:
             self.mark_key_seen(f"closed {key}")
         for table in ("seen", "strips", "reports", "studies"):
             self._execute(f"DELETE FROM {table} WHERE {chosen}", listed)
+        for name in self.device_records:
+            self._merge_closed_exams(name)
+
+    def _merge_closed_exams(self, name: str) -> None:
+        """Replace closed exams by one row of their loads, which a recount of the tube needs.
+
+        Their doses are in the device log. The newest exam stays, as the state may show its dose.
+        """
+        closed = """exams WHERE name = ?1
+            AND EXISTS (SELECT 1 FROM seen WHERE key = 'closed ' || exams.study)"""
+        older = f"t IS NULL OR t < (SELECT max(t) FROM {closed})"
+        query = f"DELETE FROM {closed} AND ({older}) RETURNING study, body"
+        rows = self._execute(query, name).fetchall()
+        if loads := [load for _, body in rows for load in json.loads(body).get("loads", ())]:
+            query = "INSERT INTO exams VALUES (?, ?, 0, 0, NULL, ?)"
+            self._execute(query, name, f"merged {rows[0][0]}", json.dumps({"loads": loads}))
 
     def was_key_seen(self, key: str) -> bool:
         """Return whether `key` was stored with `mark_key_seen`."""

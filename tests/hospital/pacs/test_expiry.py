@@ -20,6 +20,7 @@ from p2pftl.hospital.consortium.sealing import list_cohorts
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal
 from p2pftl.hospital.membership.site import Site, open_site
 from p2pftl.hospital.monitor.ingest import DicomIngest
+from p2pftl.hospital.monitor.ingest_store import DeviceRecord
 from p2pftl.hospital.pacs import expiry
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
 from p2pftl.hospital.pacs.study_history import describe_study
@@ -337,3 +338,20 @@ def test_closed_study_loses_its_details_and_is_not_counted_twice(tmp_path: Path)
         assert send(make_series() + make_series(StudyInstanceUID="1.2.3"), 3 * DAY) == {"again"}
         assert [*store.all_exams(TWIN)] == exams
         assert send(make_series(study=1)[3:], 3 * DAY) == {"image"}
+
+
+def test_closed_exams_shrink_to_their_loads_and_keep_the_newest_dose(tmp_path: Path) -> None:
+    with DicomIngest(tmp_path / "scanners") as ingest:
+        store = ingest.store
+        store.add_device(DeviceRecord(TWIN, "GE", None, None, anonymous=True))
+        loads = [[float(k), 0, 120, 200, 5, "rdsr"] for k in range(20)]
+        for k, load in enumerate(loads):
+            store.save_study(f"s{k}", TWIN)
+            store.mark_exam_changed(TWIN, f"s{k}", k)
+            store.save_exam(TWIN, f"s{k}", k, {"dose": {"ctdi": k}, "loads": [load]})
+        for oldest in (10, 20, 30):
+            store.close_studies(oldest)
+        exams = [*store.all_exams(TWIN)]
+        assert len(exams) == 3
+        assert sorted(load for exam in exams for load in exam["loads"]) == loads
+        assert [exam["dose"] for exam in store.newest_exams(TWIN)] == [{"ctdi": 19}]
