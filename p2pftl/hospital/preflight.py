@@ -270,8 +270,9 @@ def _check_pacs(settings: PacsSettings | None, source: DataSource) -> Iterator[C
     yield CheckResult("retention", settings.describe_retention())
     yield from _check_certificates(settings)
     yield _check_port("DICOM port", settings.bind_address, "the callers", "pacs.listen")
-    if settings.labels is None and not (source.has_masks or source.has_boxes):
-        yield CheckResult("labels", "pacs.labels names no table, so nothing is learnt here", "note")
+    if settings.labels is None and not source.has_masks:
+        effect = "the answers are not watched" if source.has_boxes else "nothing is learnt here"
+        yield CheckResult("labels", f"pacs.labels names no table, so {effect}", "note")
     elif settings.labels and not settings.labels.exists():
         yield CheckResult("labels", f"{settings.labels} does not exist yet", "note")
     if settings.answers:

@@ -87,7 +87,10 @@ def test_dicom_structured_report_has_roi_per_detection_and_quarantine_label(
     order = compose.PacsResultRequest(
         "ct-01", model.path, tmp_path, DerivedObjectIdentity(model="a"), quarantine="Yes."
     )
-    report = highdicom.sr.srread(BytesIO(compose.create_pacs_result(order).content))
+    result = compose.create_pacs_result(order)
+    assert result.kind == "boxes"
+    assert (result.prediction["score"] > 0) == bool(spheres)
+    report = highdicom.sr.srread(BytesIO(result.content))
     assert "QUARANTINE" in report.SeriesDescription
     assert read_regions(report, series) == pytest.approx(np.array(spheres), abs=PIXEL_MM)
     assert len(report.get_evidence()) == len(series)

@@ -160,7 +160,10 @@ def _compose_detections(model: TrainedModel, order: PacsResultRequest) -> PacsRe
     findings = Findings({}, numbers, len(slices), located=found[:MAX_FINDINGS])
     files = sorted({file for file, _ in slices})
     label = _complete_label(model, order, None, notes)
-    return PacsResult(encode_report(findings, files, label, order.replaces), None, label.number)
+    content = encode_report(findings, files, label, order.replaces)
+    # A useful detector may mark something in every scan, so the highest score is judged.
+    score = max((one.score for one in found), default=0.0)
+    return PacsResult(content, None, label.number, "boxes", {"score": score})
 
 
 def _compose_segmentation(model: TrainedModel, order: PacsResultRequest) -> PacsResult:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from p2pftl.data.sources.dicom import LESION_CLASSES
 from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.hospital.pacs.watch.windows import (
     LabelledAnswer,
@@ -90,6 +91,8 @@ def _pair_with_label(row: sqlite3.Row) -> tuple[Any, Any] | None:
     cells = json.loads(row["label"])
     if row["kind"] == "class":
         return (content["label"], cells["label"]) if "label" in cells else None
+    if row["kind"] == "boxes":
+        return [content["score"]], [float(cells["label"] == LESION_CLASSES[1])]
     if row["kind"] == "labels":
         return [*content.values()], [float(cells.get(name) or "nan") for name in content]
     value = cells.get(content["target"])

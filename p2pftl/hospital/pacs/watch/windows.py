@@ -39,6 +39,7 @@ class LabelledAnswer(NamedTuple):
     |--------|---------------------------------|-------------------------------|
     | class  | name of the class               | the same                      |
     | labels | probability of each label       | 0, 1 or NaN for each label    |
+    | boxes  | [highest score of a finding]    | [1] with a lesion, else [0]   |
     | values | estimate, and `task.deviation`  | the value                     |
     | masks  | its mean Dice                   | the Dice of a trivial mask    |
 
@@ -188,6 +189,7 @@ def _score_masks(trivial: Floats, dice: Floats) -> WindowScore:
 _SCORERS: dict[str, Callable[[Any, Any], WindowScore | None]] = {
     "class": _score_classes,
     "labels": _score_labels,
+    "boxes": _score_labels,
     "values": _score_values,
     "masks": _score_masks,
 }

@@ -14,6 +14,8 @@ import pytest
 from pydicom import dcmread
 
 from p2pftl.core.errors import UsageError
+from p2pftl.data.sources.boxes import DicomBoxes
+from p2pftl.hospital.pacs.intake.labels import LabelWatcher
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
 from p2pftl.hospital.pacs.models import get_serving_model, is_at_chance, pin_model, serve_model
 from p2pftl.hospital.pacs.site_link import LiveScannerLink
@@ -140,6 +142,29 @@ def test_contradicted_pinned_model_stops_until_labels_are_corrected(
     with pytest.raises(UsageError):
         pin_model(store, TWIN, model.hash)
     assert label(logged_store, range(100, 160), agrees=True) == (model.hash, True)
+
+
+@pytest.mark.parametrize("agrees", [True, False])
+def test_detector_that_marks_every_scan_stops_only_if_the_label_table_contradicts_its_scores(
+    logged_store: LoggedStore, model: Trained, tmp_path: Path, agrees: bool
+) -> None:
+    store = logged_store.store
+    send(store, model.hash, range(60))
+    lines = ["StudyInstanceUID,label"]
+    for k in range(60):
+        content = json.dumps({"score": 0.6 + 0.3 * (k % 2)})
+        sql = "UPDATE predictions SET kind = 'boxes', content = ? WHERE uid = ?"
+        store.query(sql, content, f"{k}")
+        study = store.pseudonymize_uid(f"1.2.{k}")
+        store.query("UPDATE series SET study = ? WHERE key = ?", study, f"{k}")
+        lines.append(f"1.2.{k},{'Lesion' if k % 2 == agrees else 'no lesion'}")
+    (tmp_path / "labels.csv").write_text("\n".join(lines))
+    watcher = LabelWatcher(tmp_path / "labels.csv", DicomBoxes(".", "."), logged_store.say)
+    for now in (0, 1):
+        watcher.poll(store, now)
+    AnswerWatch(store, TWIN, logged_store.say).judge(1000.0)
+    assert summarize_answers(read_labelled_answers(store, TWIN)).points[-1].score == agrees
+    assert bool(get_serving_model(store, TWIN)[0]) == agrees
 
 
 def test_stop_outlasts_withdrawals_deleted_labels_and_new_offers(
