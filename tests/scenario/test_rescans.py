@@ -23,6 +23,7 @@ from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.rescans import rescan_shards
 from p2pftl.scenario.serialize import dump_scenario
 from tests.support.data.hospital import make_slice, save
+from tests.support.runs import run_locally
 from tests.support.scanner.stored_ct import draw_body, make_scenario, write_sources
 from tests.support.setting_effects import list_keys, record_run
 
@@ -362,3 +363,24 @@ def test_report_names_rescans_and_finished_runs_keep_their_images(sources, tmp_p
             recorded = {"twins": {"ct-01": {"speed": 2, "kernel": "standard", "kvp": 120}}}
             file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | recorded))
         assert np.array_equal(read(restore_plan(tmp_path / name)), read(build_federation(scenario)))
+
+
+@pytest.mark.parametrize("kind", ["dicom", "masks"])
+@pytest.mark.slow
+def test_run_with_rescans_resumes_to_the_same_digest(kind, sources, tmp_path):
+    keys = sources[kind] | {"device": DEVICE, "training": {"steps": 1}, "previews": True}
+    keys |= {"twins": {"ct-01": {"dose": 0.5}}, "local_baseline": False}
+    if kind == "masks":
+        keys["task"] = {"use": "segmentation", "width": 4, "dimensions": 2, "patch": [32, 32]}
+
+    def run(name, **changes):
+        make_scenario(tmp_path, keys, **changes)
+        return run_locally(tmp_path / "s.yaml", out=tmp_path / name)
+
+    incidents = [{"kind": "dose_change", "twin": "ct-01", "at": 0, "factor": 0.25}]
+    whole = run("whole", rounds=3, incidents=incidents)
+    part = run("part", rounds=2, incidents=incidents).folder
+    resumed = run_locally("--resume", part, "--set", "rounds=3", out=part)
+    assert (resumed.digest, resumed.models) == (whole.digest, whole.models)
+    assert run("healthy", rounds=3).models != whole.models
+    assert (whole.folder / "previews/ct-01-dose_change.png").exists()
