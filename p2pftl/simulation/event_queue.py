@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
 import numpy as np
 import numpy.typing as npt
+from xxhash import xxh3_128_digest
 
 from p2pftl.core.events import Event
 
@@ -29,24 +29,16 @@ class QueueEventKind(IntEnum):
 
 @dataclass(frozen=True)
 class CachedPayloadHash:
-    """The hash of a payload array that was computed in this process.
+    """The SHA-256 of a simulated payload, so that its receivers need not compute it again.
 
-    Pickling drops it, so that another process hashes the payload itself.
+    Only the simulator sets it. A live node always hashes what it receives.
 
     Attributes:
-        payload_ref: weak reference to the array
-        digest: SHA-256 of the array
+        checksum: XXH3 of the payload, which shows a change at a small part of the cost
     """
 
-    payload_ref: Callable[[], npt.NDArray[np.uint8] | None]
+    checksum: bytes
     digest: bytes
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return CachedPayloadHash, (_return_none, b"")
-
-
-def _return_none() -> None:
-    return None
 
 
 @dataclass(frozen=True)
@@ -58,8 +50,7 @@ class MessageInTransit:
         arrival_times: virtual arrival times, one per copy, ascending
         message_number: order among messages of one sender that arrive at the same instant
         payload: encoded values; None in the scheduler, which needs only the times
-        cached_hash: hash of the payload from this process, so that receivers in the same process
-            need not compute it again
+        cached_hash: hash of the payload as it was sent
         signature: see `Message`
         sent_at: virtual time of sending
     """
@@ -76,10 +67,10 @@ class MessageInTransit:
 
     @property
     def payload_hash(self) -> bytes | None:
-        """SHA-256 of the payload if it was computed in this process, else None."""
+        """SHA-256 of the payload if it is known and the payload is unchanged, else None."""
         if self.payload is None or self.cached_hash is None:
             return None
-        if self.cached_hash.payload_ref() is not self.payload:
+        if self.cached_hash.checksum != xxh3_128_digest(self.payload.data):
             return None
         return self.cached_hash.digest
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-import weakref
 from collections import deque
 from dataclasses import dataclass
+
+from xxhash import xxh3_128_digest
 
 from p2pftl.core import events
 from p2pftl.learning.privacy.ledger import LEDGER_TYPES, LedgerContent, SimulatedLedger
@@ -245,7 +246,9 @@ class SimulatedParticipant:
         if transit.arrives is not None:
             times = tuple(t for t in (transit.arrives, transit.duplicate_arrives) if t is not None)
             digest = send.payload_hash
-            cached = CachedPayloadHash(weakref.ref(message.payload), digest) if digest else None
+            cached = (
+                CachedPayloadHash(xxh3_128_digest(message.payload.data), digest) if digest else None
+            )
             envelope = MessageInTransit(
                 name, header.receiver, times, send.number, message.head, message.payload, cached,
                 message.signature, header.sent_at,

@@ -70,7 +70,7 @@ class Received:
     Attributes:
         sender: participant at the other end of the link, whatever the header says
         sent_at: time of sending on the receiver's clock; the time of arrival if it is unknown
-        payload_hash: SHA-256 of the payload if this process has computed it already
+        payload_hash: SHA-256 of the payload if the simulator knows it already
     """
 
     sender: str

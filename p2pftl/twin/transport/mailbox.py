@@ -103,7 +103,7 @@ class Mailbox:
 
         Args:
             arrived_at: virtual seconds
-            payload_hash: SHA-256 of the payload if this process has computed it already
+            payload_hash: SHA-256 of the payload if the simulator knows it already
             signer: participant whose signature the message has, None if that was not checked
 
         Raises:

@@ -230,7 +230,7 @@ def read_message_header(
     """Parse and validate the header of a received message.
 
     Args:
-        payload_hash: SHA-256 of the payload if this process has computed it already
+        payload_hash: SHA-256 of the payload if the simulator knows it already
         signer: participant whose signature the message has, None if that was not checked
 
     Raises:

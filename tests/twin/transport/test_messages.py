@@ -449,7 +449,7 @@ def test_message_header_hash_matches_payload() -> None:
     assert ((0, PART.size),) == WHOLE
 
 
-def test_cached_payload_hash_is_dropped_on_pickling_or_payload_replacement() -> None:
+def test_cached_payload_hash_holds_only_for_the_unchanged_payload() -> None:
     run = toy(Ring(names=("a", "b")).build(1), rounds=1)
     sender = run.simulate("a")
     sender.start_peer(0.0)
@@ -462,8 +462,8 @@ def test_cached_payload_hash_is_dropped_on_pickling_or_payload_replacement() -> 
     swapped = replace(parcel, payload=flipped)
     elsewhere = pickle.loads(pickle.dumps(parcel))
     assert swapped.payload_hash is None
-    assert elsewhere.payload_hash is None
-    assert replace(elsewhere, payload=parcel.payload).payload_hash is None
+    assert elsewhere.payload_hash == parcel.payload_hash
+    assert code_of(run, pickle.loads(pickle.dumps(swapped))) == "E406"
     assert code_of(run, swapped) == "E406"
     assert code_of(run, elsewhere) == code_of(run, parcel) == ""
 
