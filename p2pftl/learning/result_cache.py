@@ -16,10 +16,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import numpy as np
+from xxhash import xxh3_128_digest
+
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.state_codec import pack_state, unpack_state
-from p2pftl.learning.lda.class_statistics import hash_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -58,7 +60,7 @@ class ResultCache:
         name = next((name for name, one in self._test_sets.items() if one is cohort), None)
         if name is None:
             return compute()
-        key = kind, name, hash_arrays(vector)
+        key = kind, name, hash_model(vector)
         with self._lock(key):
             result: T | None = self.get(key)
             if result is None:
@@ -127,6 +129,11 @@ class FinalPredictor:
 
     def __call__(self, inputs: Tensor) -> Tensor:
         return self.predict(inputs)
+
+
+def hash_model(vector: Vector) -> bytes:
+    """Return a cache key for a model's parameters. The hash is fast, and not cryptographic."""
+    return xxh3_128_digest(np.ascontiguousarray(vector).data)
 
 
 def _name_entry(key: Hashable) -> str:

@@ -44,11 +44,10 @@ from p2pftl.learning.interfaces import (
     RoundWorkload,
     Teacher,
 )
-from p2pftl.learning.lda.class_statistics import hash_arrays
 from p2pftl.learning.networks.build import NetworkBuilder
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
-from p2pftl.learning.result_cache import FinalPredictor, ResultCache
+from p2pftl.learning.result_cache import FinalPredictor, ResultCache, hash_model
 from p2pftl.learning.standardisation import MEAN, MIN_SHARE, SHARE, VARIANCE, find_standardised_head
 from p2pftl.learning.tasks.bag_objective import BagObjective
 from p2pftl.learning.tasks.interfaces import (
@@ -348,7 +347,7 @@ class NetworkLearner(Learner):
             return outputs.cpu()
 
         if self.results is not None and round >= self.last_round:
-            return FinalPredictor(predict, hash_arrays(vector), self.results)
+            return FinalPredictor(predict, hash_model(vector), self.results)
         return predict
 
     def embed_images(self, vector: Vector, cohort: Cohort, round: int) -> npt.NDArray[np.float64]:
