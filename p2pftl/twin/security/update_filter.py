@@ -68,8 +68,8 @@ def filter_models(
     with np.errstate(over="ignore", invalid="ignore"):  # an infinite size is too large
         # First check the magnitude of each kind of tensor.
         for kind, places in positions.items():
-            sizes = [_measure_size(gather_ranges(model, places)) for model in models]
-            own_size = None if own is None else _measure_size(gather_ranges(own, places))
+            sizes = [_measure_size(model, places) for model in models]
+            own_size = None if own is None else _measure_size(own, places)
             limit = MAX_SIZE[kind] * _find_usual_size(sizes, own_size)
             for index, size in enumerate(sizes):
                 if size > limit or math.isinf(size):
@@ -111,8 +111,9 @@ def _locate_kinds(layout: ParameterLayout, ranges: Ranges) -> Mapping[TensorKind
     return {kind: tuple(places) for kind, places in positions.items()}
 
 
-def _measure_size(values: Vector) -> float:
-    return math.sqrt(float(values @ values) / len(values))
+def _measure_size(model: Vector, places: Ranges) -> float:
+    parts = [model[start:stop] for start, stop in places]
+    return math.sqrt(float(sum(part @ part for part in parts)) / sum(map(len, parts)))
 
 
 def _find_usual_size(sizes: Sequence[float], own: float | None) -> float:
