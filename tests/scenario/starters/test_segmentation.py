@@ -111,6 +111,10 @@ def test_only_structures_without_a_typical_size_or_side_are_mirrored(
 
 
 def test_test_patients_do_not_affect_the_settings(tmp_path: Path) -> None:
+    # Without patient IDs, these similar volumes would be merged as near copies.
+    lines = [f"images/{k}.nii,masks/{k}.nii,patient-{k}" for k in range(CASES)]
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/cases.csv").write_text("\n".join(["image,mask,patient", *lines]))
     scenario = make_starter(tmp_path)
     catalogue = scenario.data.source.list_samples({}, 0)
     scanners = dict.fromkeys(("ct-01", "ct-02"), AcquisitionSettings())
