@@ -243,6 +243,7 @@ def _format_closing_lines(
         *document["data_notes"],
         early_stop,
         *outcome.notes,
+        *(f"{one}, as scripted" for one in outcome.summary.last_state.list_scripted_effects()),
         *warnings,
         *records.list_suspicious_records(),
         records.describe_left_out_records(),

@@ -178,17 +178,17 @@ def describe_cloud_result(document: SummaryDict, spans: Sequence[IncidentSpan]) 
     return " ".join(words)
 
 
-def describe_incident(history: RunHistory, span: IncidentSpan) -> str:
-    """Describe an incident and its consequences in a few sentences."""
+def describe_incident(history: RunHistory, span: IncidentSpan, *, is_brief: bool = False) -> str:
+    """Describe an incident, its consequences and, unless `is_brief`, how its twins ended."""
     until = span.end if span.end is not None else history.end_time
     start = format_sentence(span.text)
     if history.last_state.site:  # a site cannot see what other sites did meanwhile
         return f"{start} It {'had not come back' if span.end is None else 'came back'}."
     if span.kind == "outage" and CLOUD in span.twins:
         return f"{start} {_describe_cloud_outage(history, span.start, until)}"
-    if span.kind == "crash":
+    if span.kind == "crash" and not is_brief:
         return f"{start} {_describe_restart(history, span)}"
-    results = [_describe_twin_result(history, name) for name in span.twins[:3]]
+    results = [] if is_brief else [_describe_twin_result(history, name) for name in span.twins[:3]]
     if span.kind == "outage":
         return " ".join([start, _describe_twin_outage(history, span, until), *results])
     if span.kind == "join":

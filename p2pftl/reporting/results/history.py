@@ -45,6 +45,7 @@ class IncidentSpan:
         start: virtual seconds
         end: virtual seconds, None if it lasted to the end of the run
         number: its number in the report, from 1
+        is_scripted: whether the scenario ordered it
     """
 
     kind: str
@@ -53,6 +54,7 @@ class IncidentSpan:
     text: str
     end: float | None = None
     number: int = 0
+    is_scripted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,7 +308,13 @@ class RunHistory:
 
     def _open_incident(self, event: events.IncidentBegan) -> None:
         self.incident_spans.append(
-            IncidentSpan(event.kind, self.last_state.affected_twins(event), event.t, event.text)
+            IncidentSpan(
+                event.kind,
+                self.last_state.affected_twins(event),
+                event.t,
+                event.text,
+                is_scripted=not self.last_state.is_live,
+            )
         )
 
     def _close_incident(self, event: events.IncidentEnded) -> None:

@@ -44,9 +44,9 @@ class RecordTracker:
         self.last[event.twin] = event
         return [] if known is None else [one for one in _describe(event) if one not in known]
 
-    def list_suspicious_records(self) -> list[str]:
-        """Return a warning for each excluded or suspect record of class statistics."""
-        return sorted({one for event in self.last.values() for one in _describe(event)})
+    def list_suspicious_records(self, ignored: Set[str] = frozenset()) -> list[str]:
+        """Return a warning for each excluded or suspect record, except those of `ignored` twins."""
+        return sorted({one for event in self.last.values() for one in _describe(event, ignored)})
 
     def describe_left_out_records(self) -> str:
         """Describe which twins left out records that harmed their head, or return "" if none did.
@@ -112,6 +112,11 @@ class RecordTracker:
         return text
 
     @property
+    def left_out(self) -> set[str]:
+        """The twins whose statistics at least one twin left out as harmful."""
+        return {name for event in self.peer_weights.values() for name in event.left_out}
+
+    @property
     def suspects(self) -> set[str]:
         """The twins whose statistics are excluded or suspected by at least one twin."""
         return {name for e in self.last.values() for name in (*e.excluded, *e.suspects)}
@@ -158,10 +163,13 @@ class RecordTracker:
         }
 
 
-def _describe(event: RecordsMerged) -> Iterator[str]:
+def _describe(event: RecordsMerged, ignored: Set[str] = frozenset()) -> Iterator[str]:
     for origin, reason in event.excluded.items():
-        yield f"the record of {origin} is excluded: {reason}"
+        if origin not in ignored:
+            yield f"the record of {origin} is excluded: {reason}"
     for origin in event.suspects:
+        if origin in ignored:
+            continue
         outcome = "it is left out" if event.dropped else "exchange.suspects: drop leaves it out"
         yield (
             f"{origin} is a suspect: the other sites predict each other better without its record,"

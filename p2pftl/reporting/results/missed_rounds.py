@@ -2,6 +2,9 @@
 
 A twin *misses* a round if it skips the round, if a partner or the server merges without its model,
 or if it gets no reply from the server. A twin that the server did not sample misses nothing.
+
+A miss is *scripted* if the scenario's incidents or lossy links explain it. A missed deadline counts
+as scripted only after an incident, and only if the plan found the deadlines long enough.
 """
 
 from __future__ import annotations
@@ -22,6 +25,8 @@ MissedCounts = Mapping[str, Mapping[str, int]]
 
 MAX_NAMES = 6
 _ABSENCES = ("outage", "crash", "join", "leave")
+INTERRUPTIONS = (*_ABSENCES, "cut_link", "partition")
+NETWORK_INCIDENTS = (*INTERRUPTIONS, "slow_link", "slow_scanner")
 
 
 class MissedRounds:
@@ -37,9 +42,12 @@ class MissedRounds:
         self._uploaded_round: dict[str, int] = {}
         self._training: dict[str, int] = {}  # the round for which each twin trains
         self._rounds = 0
+        self._now = 0.0
+        self._delayed_by_script: set[tuple[str, int]] = set()  # twin and round
 
     def apply_event(self, event: events.Event) -> None:
         """Update the record of missed training rounds with one event from the run's log."""
+        self._now = event.t
         match event:
             case events.MessageSent() if self._is_awaited(event):
                 self._add_message(event)
@@ -70,17 +78,26 @@ class MissedRounds:
                 self._facts = PlanInfo.from_mapping(event.facts)
                 self._rounds = event.rounds
 
-    def count_by_twin(self, rounds: int) -> MissedCounts:
+    def count_by_twin(self, rounds: int, *, scripted: bool | None = None) -> MissedCounts:
         """Count the training rounds that each honest twin missed, by cause.
 
         Only the first `rounds` rounds count. Twins that missed none are left out.
+
+        Args:
+            scripted: True for only the scripted misses, False for only the others
         """
         facts = self._facts
         sums_statistics = facts.secure_aggregation and facts.policies.get("exchange") == "records"
         if facts.live is not None and sums_statistics:  # this sum waits, and leaves nobody out
             return {}
         counts = {
-            twin: dict(Counter(cause for round, cause in causes.items() if round < rounds))
+            twin: dict(
+                Counter(
+                    cause
+                    for round, cause in causes.items()
+                    if round < rounds and scripted in (None, self._is_scripted(twin, round))
+                )
+            )
             for twin, causes in sorted(self._causes.items())
         }
         return {
@@ -88,7 +105,25 @@ class MissedRounds:
         }
 
     def _add(self, twin: str, round: int, cause: str) -> None:
-        self._causes[twin].setdefault(round, cause)
+        if round in self._causes[twin]:
+            return
+        self._causes[twin][round] = cause
+        can_be_delay = cause != "update_filter" and not self._facts.deadline_warnings
+        if can_be_delay and self._has_had_incident(round):
+            self._delayed_by_script.add((twin, round))
+
+    def _is_scripted(self, twin: str, round: int) -> bool:
+        is_direct = self._causes[twin][round] in (*_ABSENCES, "server down", "lost message")
+        return is_direct or (twin, round) in self._delayed_by_script
+
+    def _has_had_incident(self, round: int) -> bool:
+        """Return whether an incident has disturbed the network. Its delays outlast it."""
+        clocks = (self._facts.incidents, self._now), (self._facts.round_incidents, round + 1)
+        return any(
+            one["kind"] in NETWORK_INCIDENTS and is_in_effect(one, 0, now)
+            for incidents, now in clocks
+            for one in incidents
+        )
 
     def _is_awaited(self, message: events.MessageSent) -> bool:
         """Return whether a sent model's receiver waits for it before aggregating that round.
@@ -179,6 +214,11 @@ def is_absent(incident: IncidentInfo, name: str, start: float, stop: float) -> b
     """Return whether `incident` takes `name` offline at any time from `start` to `stop`."""
     if incident["kind"] not in _ABSENCES or name not in incident["twins"]:
         return False
+    return is_in_effect(incident, start, stop)
+
+
+def is_in_effect(incident: IncidentInfo, start: float, stop: float) -> bool:
+    """Return whether `incident` has an effect at any time from `start` to `stop`."""
     if incident["kind"] == "join":
         return start < incident["at"]
     return incident["at"] <= stop and start < (incident["until"] or math.inf)

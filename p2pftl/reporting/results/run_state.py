@@ -18,7 +18,13 @@ from p2pftl.core.metrics import Metric, MetricSet, count_scored_images
 from p2pftl.reporting.results.formatting import format_count, format_metric, format_scanner
 from p2pftl.reporting.results.influence import InfluenceTracker
 from p2pftl.reporting.results.lda_provenance import RecordTracker
-from p2pftl.reporting.results.missed_rounds import MissedRounds, describe_missed_rounds
+from p2pftl.reporting.results.missed_rounds import (
+    INTERRUPTIONS,
+    NETWORK_INCIDENTS,
+    MissedRounds,
+    describe_missed_rounds,
+    is_in_effect,
+)
 from p2pftl.reporting.results.plan_facts import PlanInfo
 from p2pftl.reporting.results.scanners.fleet import SCANNER_EVENT_TYPES, ScannerFleet, Tone
 from p2pftl.reporting.results.secure_aggregation import SecureSumCounts
@@ -64,6 +70,8 @@ class ParticipantStatus:
         scanner: description of its scanner, "" if unknown
         activity: "training", "waiting" or "merged"
         has_left: whether a scripted incident took it out of the run
+        is_crash_scripted: whether the scenario ordered its last crash
+        has_scripted_fault: whether a scripted incident has changed its scanner
         lost: whether its process died and was not restarted
         incarnation: 1, and one more after each restart
         round: last round that it has finished, counted from 1
@@ -91,6 +99,8 @@ class ParticipantStatus:
     has_left: bool = False
     not_joined: bool = False
     crashed: bool = False
+    is_crash_scripted: bool = False
+    has_scripted_fault: bool = False
     lost: bool = False
     done: bool = False
     incarnation: int = 1
@@ -394,14 +404,39 @@ class RunState:
                 return f"the score was still {trend} at the end: {split} {gain}; try more rounds"
         return ""
 
+    def list_scripted_effects(self) -> list[str]:
+        """Describe the missed rounds and the separation that the scenario's incidents explain."""
+        missed = self.missed_rounds.count_by_twin(self.rounds, scripted=True)
+        effects = [describe_missed_rounds(missed)] if missed else []
+        if self.status in ("done", "degraded") and self._is_separation_scripted():
+            effects += self.influence.list_warnings()
+        return effects
+
+    def _is_separation_scripted(self) -> bool:
+        """Return whether only scripted incidents can have left twins unheard or separate."""
+        is_connected = self.facts.cloud or self.facts.topology.get("diameter") is not None
+        has_other_misses = self.missed_rounds.count_by_twin(self.rounds, scripted=False)
+        if not is_connected or has_other_misses or self.unscripted_losses or self.accepted_nobody:
+            return False
+        if not self.influence.find_groups():
+            hindered = self.missed_rounds.count_by_twin(self.rounds, scripted=True)
+            return hindered.keys() >= {*self.influence.list_unheard()}
+        clocks = (self.facts.incidents, self.now), (self.facts.round_incidents, self.rounds)
+        return any(
+            one["kind"] in INTERRUPTIONS and is_in_effect(one, end, end)
+            for incidents, end in clocks
+            for one in incidents
+        )
+
     def list_warnings(self) -> list[str]:
-        """Return warnings about missed rounds, attacks, robustness and insufficient training."""
+        """Return warnings about unscripted misses, robustness and insufficient training."""
         warnings = list(self.facts.robustness.get("warnings", ()))
-        if missed := describe_missed_rounds(self.missed_rounds.count_by_twin(self.rounds)):
+        unscripted = self.missed_rounds.count_by_twin(self.rounds, scripted=False)
+        if missed := describe_missed_rounds(unscripted):
             warnings.append(missed)
         if missed or not self.status:  # a prediction that did not come true is of no interest
             warnings += self.facts.deadline_warnings
-        if self.status in ("done", "degraded"):
+        if self.status in ("done", "degraded") and not self._is_separation_scripted():
             warnings += self.influence.list_warnings()
         if self.facts.unequal_shares:
             warnings.append(self.facts.unequal_shares)
@@ -590,7 +625,8 @@ class RunState:
     def _count_refusal(self, event: events.MessageRefused | events.UpdateRefused) -> None:
         self.messages_refused += 1
         if self.suspicion.add_refusal(event):
-            self._add_note(event.t, "bad", self.suspicion.describe_suspect(event.sender))
+            tone: Tone = "scripted" if event.sender in self.attackers else "bad"
+            self._add_note(event.t, tone, self.suspicion.describe_suspect(event.sender))
 
     def _on_merged(self, event: events.Merged) -> None:
         row = self.get_participant(event.twin)
@@ -695,11 +731,13 @@ class RunState:
                 row.open_outages += 1
             elif event.kind == "leave" and not row.done:
                 row.has_left = True
+            elif event.kind not in NETWORK_INCIDENTS:
+                row.has_scripted_fault = True
             self._update_progress(row)
             if event.kind == "join":
                 row.not_joined = False
         kind = f"crash {event.twin}" if event.kind == "crash" else ""
-        self._add_note(event.t, "good" if event.kind == "join" else "warn", event.text, kind)
+        self._add_note(event.t, "warn" if self.is_live else "scripted", event.text, kind)
 
     def _on_incident_ended(self, event: events.IncidentEnded) -> None:
         for row in map(self.get_participant, self.affected_twins(event)):
@@ -719,13 +757,16 @@ class RunState:
     def _on_crashed(self, event: events.Crashed) -> None:
         row = self.get_participant(event.twin)
         row.crashed = True
+        row.is_crash_scripted = event.scripted
         row.activity = "waiting"
         if not event.scripted:
             self.unscripted_losses += 1
         if event.scripted and self.notes and self.notes[-1].kind == f"crash {event.twin}":
             return
         how = "was killed, as scripted" if event.scripted else "died, not scripted"
-        self._add_note(event.t, "bad", f"{event.twin}'s process {how}")
+        self._add_note(
+            event.t, "scripted" if event.scripted else "bad", f"{event.twin}'s process {how}"
+        )
 
     def _on_restarted(self, event: events.Revived) -> None:
         row = self.get_participant(event.twin)

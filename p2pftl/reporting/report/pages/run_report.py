@@ -24,6 +24,7 @@ from p2pftl.reporting.report.pages import (
     structures,
     twins,
 )
+from p2pftl.reporting.report.pages.story import tell_story
 from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.report.scanner.run_section import build_scanner_sections, write_scanner_pages
 from p2pftl.reporting.results import privacy
@@ -90,6 +91,7 @@ def render_run_report(run: RunRecord) -> str:
         f"{run.title}: p2pftl report{federation}",
         run=run,
         verdict=assess_run(run, audit),
+        story=tell_story(run),
         audit=audit,
         has_few_twins=has_few_twins,
         has_models=any(run.folder.glob("models/*.safetensors")),

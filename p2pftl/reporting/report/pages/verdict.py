@@ -63,7 +63,7 @@ class RunAssessment:
     Attributes:
         sentences: the result, and how it compares with the baselines
         figures: the headline, its gains, and further scores of the same predictions
-        faults: problems that make the run unreliable
+        faults: unplanned problems that make the run unreliable
         limits: limitations to consider when interpreting the results
         detail: a sentence with the counts behind the figures
     """
@@ -220,11 +220,11 @@ def _list_scope_limits(run: RunRecord) -> Iterator[str]:
 def _list_faults(run: RunRecord) -> Iterator[str]:
     state = run.state
     yield describe_run_status(run.summary)
-    if suspects := abbreviate_names(state.suspicion.suspects):
+    if suspects := abbreviate_names(state.suspicion.suspects - state.attackers.keys()):
         yield f"suspected attackers: {suspects}"
-    yield from state.records.list_suspicious_records()
-    if left_out := state.records.describe_left_out_records():
-        yield left_out
+    yield from state.records.list_suspicious_records(ignored=state.attackers.keys())
+    if state.records.left_out - state.attackers.keys():
+        yield state.records.describe_left_out_records()
     yield from state.list_warnings()
     yield from list_noise_warnings(run.facts)
     if run.confounding:

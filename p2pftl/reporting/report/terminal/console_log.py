@@ -29,7 +29,7 @@ ABNORMAL_LIFECYCLES = {  # counted in the line of each round
     "verifying": "being verified",
     "offline": "offline",
 }
-TONE_MARKS = {"bad": "!!", "warn": "! ", "good": "+ ", "info": "  "}
+TONE_MARKS = {"bad": "!!", "warn": "! ", "good": "+ ", "info": "  ", "scripted": "> "}
 
 
 class RunDisplay(Protocol):
@@ -82,7 +82,7 @@ class PlainDisplay:
         if isinstance(event, events.RunPlanned):
             self._print_line(describe_run_start(run_state))
             for sentence in run_state.facts.attack_script:
-                self._print_line(f"{TONE_MARKS['warn']} {sentence}, as scripted")
+                self._print_line(f"{TONE_MARKS['scripted']} {sentence}, as scripted")
             for warning in run_state.list_warnings():
                 self._print_line(f"{TONE_MARKS['warn']} {warning}")
             self._notes_seen = run_state.note_count

@@ -27,6 +27,7 @@ from p2pftl.reporting.report.terminal.console_log import (
     format_note,
 )
 from p2pftl.reporting.report.terminal.twin_table import (
+    SCRIPTED_COLOUR,
     TROUBLE_ORDER,
     TwinTable,
     make_dimmed_text_line,
@@ -48,6 +49,7 @@ TONE_STYLES = {
     "warn": ("▲", "yellow"),
     "good": ("✔", "green"),
     "info": ("·", "dim"),
+    "scripted": ("▸", SCRIPTED_COLOUR),
 }
 TROUBLE_ORDER |= {"disk full": 1, "absent": 2, "not heard": 2, "alone": 2}
 

@@ -20,6 +20,7 @@ from p2pftl.reporting.results.run_state import ParticipantStatus, RunState
 from p2pftl.reporting.results.scanners.fleet import ScannerState
 
 BAR_CHARACTERS = "▁▂▃▄▅▆▇█"
+SCRIPTED_COLOUR = "blue"  # red is for what nobody planned
 
 STATE_STYLES = {
     "training": ("●", "cyan"),
@@ -177,10 +178,13 @@ class TwinTable:
         incarnation = f" #{row.incarnation}" if row.incarnation > 1 else ""
         scanner = self.run_state.fleet.find_scanner(row.name)
         state = row.state
+        if state == "crashed" and row.is_crash_scripted:
+            style = SCRIPTED_COLOUR
         if row.name in self.run_state.suspicion.suspects:
             mark = "!"
-            style = "bold red"
+            style = SCRIPTED_COLOUR if row.name in self.run_state.attackers else "bold red"
             state = "suspected"
+        alarm_colour = SCRIPTED_COLOUR if row.has_scripted_fault else "red"
         cells: dict[str, RenderableType] = {
             "twin": Text(row.name, style="bold"),
             "scanner": _abbreviate_vendor(row.scanner) if self.abbreviates_vendors else row.scanner,
@@ -189,7 +193,7 @@ class TwinTable:
                 (f"{mark} ", style), (state, style), (incarnation, "bold magenta")
             ),
             "round": f"{row.round}/{self.run_state.rounds}",
-            "device": _format_device(scanner, self.width >= 110),
+            "device": _format_device(scanner, self.width >= 110, alarm_colour),
             "images": _format_image_count(scanner),
             "loss": format_metric(row.loss),
             SITES_TITLE: self._format_site_counts(row),
@@ -199,8 +203,8 @@ class TwinTable:
             "stale": format_seconds(row.staleness),
         }
         if attacks := self.run_state.attackers.get(row.name):
-            cells["twin"] = Text(row.name, style="bold red")
-            cells["scanner"] = Text(f"attacker: {', '.join(attacks)}", style="red")
+            cells["twin"] = Text(row.name, style=f"bold {SCRIPTED_COLOUR}")
+            cells["scanner"] = Text(f"attacker: {', '.join(attacks)}", style=SCRIPTED_COLOUR)
         if row is self.run_state.cloud:
             cells |= self._build_cloud_cells(row, mark, style)
         # The title of the score column varies, so that column is the fallback of the lookup.
@@ -277,19 +281,18 @@ def _select_visible_rows(run_state: RunState, split: str, max_rows: int) -> list
     return [row for row in rows if row.name in chosen]
 
 
-def _format_device(scanner: ScannerState | None, wide: bool) -> Text:
+def _format_device(scanner: ScannerState | None, wide: bool, alarm_colour: str) -> Text:
     """Format a scanner's lifecycle state and health bars, with "?" for unknown values.
 
     A wide column has a bar for each entry of `HEALTH_BARS`. A narrow column shows only the lowest
-    health value.
+    health value. `alarm_colour` takes the place of red.
     """
     if scanner is None or not scanner.lifecycle:
         return Text(NO_VALUE, style="dim")
     word, style = LIFECYCLE_STYLES.get(scanner.lifecycle, (scanner.lifecycle[:8], ""))
     values = [scanner.health.get(part) for part in HEALTH_BARS] if wide else [scanner.lowest_health]
-    return Text.assemble(
-        (f"{word:<8}", style), " ", *(_format_health_bar(value) for value in values)
-    )
+    parts = [(f"{word:<8} ", style), *map(_format_health_bar, values)]
+    return Text.assemble(*((text, style.replace("red", alarm_colour)) for text, style in parts))
 
 
 def _format_health_bar(value: float | None) -> tuple[str, str]:

@@ -10,7 +10,7 @@ from p2pftl.core import events
 from p2pftl.core.events import Event
 from p2pftl.reporting.results.formatting import format_count, format_seconds
 
-Tone = Literal["bad", "warn", "good", "info"]
+Tone = Literal["bad", "warn", "good", "info", "scripted"]
 LIFECYCLE_TONES: dict[str, Tone] = {
     "active": "good",
     "warn": "warn",
