@@ -7,20 +7,28 @@ from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
-from PIL import Image, ImageDraw, ImageFont
+from PIL import Image, ImageDraw, ImageFont, ImageOps
 
-from p2pftl.core.utils.atomic_write import make_private_folder
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.data.boxes import BoxCohort, draw_box_frames
 from p2pftl.data.cohort import Cohort
 from p2pftl.data.colour import to_pillow_layout
+from p2pftl.data.volumes.cohort import VolumeCohort
 
 MIN_DIFFERENCE_SPAN = 50.0  # smallest difference (HU or grey levels) shown as black or white
+SLICE_SIDE = 192  # pixels
 CAPTION_HEIGHT = 14  # pixels
 TRUE_BOX_RGB = (80, 220, 100)  # green
 
 
-def write_preview(cohort: Cohort, path: Path) -> None:
-    """Write a PNG with one image of each class side by side, including any bounding boxes."""
+def write_preview(cohort: Cohort | VolumeCohort, path: Path) -> None:
+    """Write a PNG with one image of each class side by side, including any bounding boxes.
+
+    Volumes with masks have no classes, and get a single image.
+    """
+    if isinstance(cohort, VolumeCohort):
+        _write_volume_preview(cohort, path)
+        return
     rows = [int(np.flatnonzero(cohort.labels == label)[0]) for label in np.unique(cohort.labels)]
     if isinstance(cohort, BoxCohort):
         framed = [
@@ -29,12 +37,22 @@ def write_preview(cohort: Cohort, path: Path) -> None:
             )
             for row in rows
         ]
-        make_private_folder(path.parent)
-        Image.fromarray(np.hstack(framed)).save(path, optimize=True)
+        _write_image(Image.fromarray(np.hstack(framed)), path)
     else:
         images = cohort.images(rows)
         slices = images[:, :, images.shape[2] // 2] if images.ndim == 5 else images
         _save_png(np.hstack([to_pillow_layout(image) for image in slices]), path)
+
+
+def _write_volume_preview(cohort: VolumeCohort, path: Path) -> None:
+    """Write a square PNG with the middle slice of the first volume, in the cohort's window."""
+    if len(cohort) == 0:
+        return
+    volume = cohort.volumes[0]
+    centre, width = cohort.window
+    grey = np.clip((volume[len(volume) // 2].astype(np.float32) - centre) / width + 0.5, 0, 1)
+    image = Image.fromarray(np.rint(grey * 255).astype(np.uint8))
+    _write_image(ImageOps.pad(image, (SLICE_SIDE, SLICE_SIDE)), path)
 
 
 def write_comparison(pair: Cohort, path: Path, title: str) -> None:
@@ -70,5 +88,12 @@ def _draw_captions(captions: tuple[str, ...], width: int) -> npt.NDArray[np.floa
 
 
 def _save_png(image: npt.NDArray[np.float32], path: Path) -> None:
+    _write_image(Image.fromarray(np.rint(image * 255).astype(np.uint8)), path)
+
+
+def _write_image(image: Image.Image, path: Path) -> None:
+    """Write a PNG file atomically, because the report of a killed run decodes it."""
+    content = io.BytesIO()
+    image.save(content, "PNG", optimize=True)
     make_private_folder(path.parent)
-    Image.fromarray(np.rint(image * 255).astype(np.uint8)).save(path, optimize=True)
+    write_atomically(path, content.getvalue(), mode=0o600)

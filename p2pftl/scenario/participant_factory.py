@@ -205,7 +205,7 @@ class ParticipantFactory:
         prepare_torch()  # must be called before torch is imported
 
         cohorts = self.read_cohorts(name)
-        if self.previews is not None and isinstance(cohorts["train"], Cohort):
+        if self.previews is not None and isinstance(cohorts["train"], Cohort | VolumeCohort):
             write_preview(cohorts["train"], self.previews / f"{name}.png")
         ledger = self.open_ledger(name) if self.open_ledger else SimulatedLedger()
         task = self.build_task(name, cohorts, ledger)

@@ -7,8 +7,6 @@ news.
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -22,7 +20,7 @@ from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.hospital.monitor.csv_tables import CSV_TABLES, format_csv_table
 from p2pftl.reporting.report.figures.devices import build_states_figure, list_scanner_page_figures
 from p2pftl.reporting.report.figures.figure import Figure
-from p2pftl.reporting.report.page import CONTENT_SECURITY_POLICY, render_page
+from p2pftl.reporting.report.page import allow_script, render_page
 from p2pftl.reporting.report.scanner.content import FleetOverview, render_scanner_page
 from p2pftl.reporting.report.scanner.tables import build_overview_table
 from p2pftl.reporting.results.formatting import format_count
@@ -65,8 +63,7 @@ class PageRefreshInfo:
     @property
     def content_security_policy(self) -> str:
         """The content security policy, which allows only the page's reload script."""
-        digest = base64.b64encode(hashlib.sha256(PAGE_SCRIPT.encode()).digest()).decode()
-        return f"{CONTENT_SECURITY_POLICY}; script-src 'sha256-{digest}'"
+        return allow_script(PAGE_SCRIPT)
 
 
 class _CachedFigure(Figure):

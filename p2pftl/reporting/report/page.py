@@ -6,6 +6,7 @@ All values are escaped. An undefined name in a template raises an error.
 from __future__ import annotations
 
 import base64
+import hashlib
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -58,6 +59,12 @@ def render_page(template: str, title: str, **context: object) -> str:
     page = {"title": title, "policy": CONTENT_SECURITY_POLICY, "outline": outline}
     calls = {"heading": outline.add_heading, "explain": outline.add_glossary_terms}
     return _create_environment().get_template(template).render(page | calls | context)
+
+
+def allow_script(script: str) -> str:
+    """Return the content security policy under which `script` runs, and no other."""
+    digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
+    return f"{CONTENT_SECURITY_POLICY}; script-src 'sha256-{digest}'"
 
 
 def _embed_png(image: Path | bytes) -> str:

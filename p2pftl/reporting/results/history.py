@@ -14,6 +14,7 @@ from typing import Any
 
 from p2pftl.core import events
 from p2pftl.core.events import Event
+from p2pftl.reporting.results.conditions import ConditionLog
 from p2pftl.reporting.results.missed_rounds import is_absent
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners import device_history
@@ -140,6 +141,8 @@ class RunHistory:
         merge_weights: sender -> weights that others gave to its updates, only with devices
         join_times: participant of another site -> when it was first seen to be active
         notices: messages from a live node to its operator
+        messages: all messages that were sent
+        condition_log: when each participant was offline, and from how many sites it had learnt
         wall: recording time of the last event, seconds since the start
     """
 
@@ -176,11 +179,14 @@ class RunHistory:
     merge_weights: dict[str, list[MergeWeight]] = field(default_factory=lambda: defaultdict(list))
     join_times: dict[str, float] = field(default_factory=dict)
     notices: list[events.Notice] = field(default_factory=list)
+    messages: list[events.MessageSent] = field(default_factory=list)
+    condition_log: ConditionLog = field(default_factory=ConditionLog)
     wall: float = 0.0
 
     def apply_event(self, event: Event, wall: float = 0.0) -> None:
         """Add the next event, which was recorded `wall` seconds after the start."""
         self.last_state.apply_event(event)
+        self.condition_log.record_event(event, self.last_state)
         self.wall = max(self.wall, wall)
         handler = _HISTORY_EVENT_HANDLERS.get(type(event))
         if handler is not None:
@@ -264,6 +270,7 @@ class RunHistory:
         self.predictions[event.twin] = event
 
     def _add_sent_message(self, event: events.MessageSent) -> None:
+        self.messages.append(event)
         traffic = self.traffic[event.twin]
         traffic.sent += 1
         traffic.bytes += event.bytes

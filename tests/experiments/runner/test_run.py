@@ -21,6 +21,7 @@ from p2pftl.reporting.results import event_log
 from p2pftl.scenario.load import load_scenario
 from tests.support.cli.app import app
 from tests.support.data import ct_file
+from tests.support.reporting.run_reports import remove_replay_script
 from tests.support.runs import (
     FAULTY_SCENARIO,
     CliResult,
@@ -237,7 +238,7 @@ def test_patient_sensitive_outputs_have_owner_only_permissions(first: CliResult)
 
 def test_html_report_loads_no_external_resources(first: CliResult) -> None:
     links = Links()
-    links.feed(first.page)
+    links.feed(remove_replay_script(first.page))
     assert links.fetched
     assert all(link.startswith(("data:image/", "#", "twins/ct-0")) for link in links.fetched)
     assert not links.tags & {"script", "link", "iframe", "object", "embed", "form"}

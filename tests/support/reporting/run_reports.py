@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.results import event_log
 
-VOID = {"meta", "img"}
+VOID = {"meta", "img", "input"}
 DRAWN = {"g", "path", "rect", "use", "image"}
 
 
@@ -29,6 +29,11 @@ class Balanced(HTMLParser):
         assert self.open.pop() == tag
 
 
+def remove_replay_script(text):
+    """Remove the only script that a report may have."""
+    return text.replace(f"<script>{run_report.REPLAY_SCRIPT}</script>", "", 1)
+
+
 def sound(text):
     """A page that is well-formed, whose drawings are XML without broken numbers, and that asks for
     nothing.
@@ -41,7 +46,7 @@ def sound(text):
         assert not re.search(r"\b(nan|inf)\b", re.sub("base64,[^>]*|<text.*?</text>", "", drawing))
     assert "http://" not in text
     assert "https://" not in text
-    assert "<script" not in text
+    assert "<script" not in remove_replay_script(text)
     assert "@import" not in text
     assert not re.search(r"url\((?!#)", text)
     assert "Content-Security-Policy" in text

@@ -86,7 +86,7 @@ def list_timeline(run: RunRecord) -> Charts:
 def _build_network_chart(run: RunRecord) -> NetworkChart:
     """Build the chart of the twins and their links, coloured by the result at each site."""
     state = run.state
-    places = _compute_positions(run)
+    places = place_participants(run)
     edges = {(min(a, b), max(a, b)): 0 for a, b, *_ in run.facts.edges}
     scores: dict[str, float | None] = dict.fromkeys(state.rows)
     if run.site:  # a site knows only its own traffic and results
@@ -110,7 +110,7 @@ def _build_network_chart(run: RunRecord) -> NetworkChart:
     )
 
 
-def _compute_positions(run: RunRecord) -> dict[str, tuple[float, float]]:
+def place_participants(run: RunRecord) -> dict[str, tuple[float, float]]:
     """Return the position of each participant in the topology chart.
 
     Twins take their planned positions if all have one, and form a circle otherwise. The cloud is

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from importlib.resources import files
 from pathlib import Path
 
 from p2pftl.core import codes
@@ -15,7 +16,7 @@ from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.headline_text import (
     describe_scope,
 )
-from p2pftl.reporting.report.page import render_page
+from p2pftl.reporting.report.page import allow_script, render_page
 from p2pftl.reporting.report.pages import (
     benefit,
     detection,
@@ -24,6 +25,7 @@ from p2pftl.reporting.report.pages import (
     structures,
     twins,
 )
+from p2pftl.reporting.report.pages.replay import build_replay
 from p2pftl.reporting.report.pages.story import tell_story
 from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.report.scanner.run_section import build_scanner_sections, write_scanner_pages
@@ -36,6 +38,7 @@ from p2pftl.reporting.results.suspicion import ROUNDS_FOR_SUSPICION
 
 REPORT_FILE = "report.html"
 SOURCE_FOLDER = "source"  # folder of the run of a source task
+REPLAY_SCRIPT = (files("p2pftl.reporting.report") / "templates/run/replay.js").read_text("utf-8")
 MAX_CHART_ROWS = 24  # with more twins, charts with a row per twin are omitted
 
 
@@ -92,6 +95,9 @@ def render_run_report(run: RunRecord) -> str:
         run=run,
         verdict=assess_run(run, audit),
         story=tell_story(run),
+        replay=build_replay(run),
+        script=REPLAY_SCRIPT,
+        policy=allow_script(REPLAY_SCRIPT),
         audit=audit,
         has_few_twins=has_few_twins,
         has_models=any(run.folder.glob("models/*.safetensors")),

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import io
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
+
+from PIL import Image
 
 from p2pftl.core.metrics import Metric
 from p2pftl.core.utils.terminal_text import join_names, pluralize
@@ -20,6 +24,8 @@ from p2pftl.reporting.results.sites import describe_pooled_twins
 from p2pftl.reporting.results.table import Cell, Table
 
 MAX_SLICES = 24
+MAX_SCANNER_IMAGES = 18
+MAX_IMAGE_SIDE = 256  # pixels
 MAX_SLICE_BYTES = 900_000
 _SCANNER_COLUMNS = {
     "vendor": "vendor", "kernel": "kernel", "kvp": ">kVp", "dose": ">dose",
@@ -123,26 +129,48 @@ def tabulate_sites(run: RunRecord) -> Table:
     return Table([*headings, *(f">{metric.title}" for metric in _list_metrics(run))], rows)
 
 
-def list_sample_slices(run: RunRecord) -> list[tuple[str, str, Path]]:
-    """Return (twin, scanner description, image file) for the report's preview images.
+def list_scanner_images(run: RunRecord) -> list[tuple[str, str, bytes]]:
+    """Return (twin, scanner description, PNG) with one training image of each twin.
 
-    A twin's preview with predictions is used if it exists. Otherwise, twins with the same scanner
-    settings share one plain preview.
+    Only twins that wrote a preview have one. If they are too many, unlike scanners are preferred.
     """
-    previews: dict[str, tuple[str, str, Path]] = {}
+    files = {name: run.folder / f"previews/{name}.png" for name in run.state.rows}
+    scanners = {name: _describe_scanner(run, name) for name in files if files[name].is_file()}
+    seen: Counter[str] = Counter()
+    repeats = {}
+    for name, scanner in scanners.items():
+        repeats[name] = seen[scanner]
+        seen[scanner] += 1
+    chosen = sorted(scanners, key=repeats.__getitem__)[:MAX_SCANNER_IMAGES]
+    return [(name, scanners[name], _cut_first_image(files[name])) for name in sorted(chosen)]
+
+
+def list_prediction_images(run: RunRecord) -> list[tuple[str, str, Path]]:
+    """Return (twin, scanner description, image file) for the previews of predictions."""
+    previews = []
     bytes_left = MAX_SLICE_BYTES
     for name in run.state.rows:
-        scanner = run.facts.get_twin(name).scanner
         file = run.folder / f"previews/{name}-found.png"
-        key = name
-        if not file.is_file():
-            key = repr(scanner or name)
-            file = run.folder / f"previews/{name}.png"
-        if key not in previews and file.is_file() and (size := file.stat().st_size) <= bytes_left:
-            thickness = f", {scanner['slice_mm']:g}\u00a0mm" if "slice_mm" in scanner else ""
-            previews[key] = name, format_scanner(scanner) + thickness, file
+        if file.is_file() and (size := file.stat().st_size) <= bytes_left:
+            previews.append((name, _describe_scanner(run, name), file))
             bytes_left -= size
-    return list(previews.values())[:MAX_SLICES]
+    return previews[:MAX_SLICES]
+
+
+def _describe_scanner(run: RunRecord, name: str) -> str:
+    scanner = run.facts.get_twin(name).scanner
+    thickness = f", {scanner['slice_mm']:g}\u00a0mm" if "slice_mm" in scanner else ""
+    return format_scanner(scanner) + thickness
+
+
+def _cut_first_image(preview: Path) -> bytes:
+    """Return the first of a preview's square images as a PNG file."""
+    with Image.open(preview) as row:
+        image = row.crop((0, 0, min(row.size), row.height))
+    image.thumbnail((MAX_IMAGE_SIDE, MAX_IMAGE_SIDE))
+    content = io.BytesIO()
+    image.save(content, "PNG")
+    return content.getvalue()
 
 
 def _list_metrics(run: RunRecord) -> list[Metric]:
