@@ -6,7 +6,7 @@ import json
 import os
 import re
 import secrets
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -60,8 +60,10 @@ from p2pftl.scenario.source_task import find_source_conflicts, prepare_source_sc
 
 __all__ = ["load_kernels", "load_scenario", "load_source_task"]
 
+BASE = ""  # stands for the scenario itself among the names of its variants
 MAX_VARIANTS = 1000
 MAX_NAME_LENGTH = 64
+COMPARISON_OVERRIDE = re.compile(r"\s*(name|seed|seeds|tune|variants)\b")
 DATA_PATTERN = re.compile(r"\$(P2PFTL_DATA|\{P2PFTL_DATA\})(/+|$)")
 VARIABLE_PATTERN = re.compile(r"\$\{\w+\}|^\$\w+(/|$)")
 
@@ -77,9 +79,9 @@ def load_scenario(
 ) -> Scenario:
     """Load and validate a scenario file.
 
-    All variants are validated, not only the chosen one. Relative paths are resolved against the
-    scenario's folder, or against the working folder if the file exists only there. No model is
-    downloaded yet (see `pin_pretrained_model`).
+    All variants are validated, but `overrides` need to suit only the chosen one. Relative paths are
+    resolved against the scenario's folder, or against the working folder if the file exists only
+    there. No model is downloaded yet (see `pin_pretrained_model`).
 
     Args:
         overrides: changes such as "training.lr=0.1", applied after those of the variant
@@ -101,10 +103,15 @@ def load_scenario(
         # `method=NAME` changes the file's method, from which the scenario is then switched.
         overrides = [text for text in overrides if text.partition("=")[0].strip() != "method"]
         changes = Document({"method": method}, {(): f"method {method}"}, {})
-        switched = _apply_variant(base, method, changes, overrides, is_chosen=True)
+        switched = _apply_variant(base, changes, overrides, is_chosen=True)
         return _check_variant(switched, path, "method", method, skip_source_task=skip_source_task)
     scenario, variants = load_with_variants(
-        path, overrides, variant=variant, skip_source_task=skip_source_task, document=document
+        path,
+        overrides,
+        variant=variant,
+        running=[variant or BASE],
+        skip_source_task=skip_source_task,
+        document=document,
     )
     if variant is None:
         return scenario
@@ -120,6 +127,7 @@ def load_with_variants(
     overrides: Sequence[str] = (),
     *,
     variant: str | None = None,
+    running: Collection[str] | None = None,
     skip_source_task: bool = False,
     document: Document | None = None,
 ) -> tuple[Scenario, dict[str, Scenario]]:
@@ -127,27 +135,80 @@ def load_with_variants(
 
     See `load_scenario` for arguments and errors. If a variant sets a section to null, overrides
     inside that section are skipped for the variant, unless it is the chosen `variant`.
+
+    Args:
+        running: names of the variants that will run, by default all. Any other name stands for the
+            scenario itself. If the overrides do not suit a variant that does not run, it is left
+            out. The scenario itself is then returned without them.
     """
-    document = apply_overrides(document or read_document(path), overrides)
-    base, changes = split_variants(document)
-    if len(changes) > MAX_VARIANTS:
-        raise ScenarioError(
-            codes.OUT_OF_RANGE,
-            f"the scenario has {len(changes):,} variants, but the maximum is {MAX_VARIANTS}",
-            where=document.get_file_location(("variants",)),
-            fix="divide them among several scenarios",
+    document = document or read_document(path)
+    changed = _VariantLoader(path, document, overrides, variant, skip_source_task)
+    kept = [text for text in overrides if COMPARISON_OVERRIDE.match(text)]
+    written = _VariantLoader(path, document, kept, variant, skip_source_task)
+    names = [BASE, *changed.changes]
+    needed = names if running is None else [name if name in names else BASE for name in running]
+    loaded = {}
+    for name in names:
+        try:
+            loaded[name] = changed.load(name)
+        except P2pftlError:
+            if name in needed or written.has_own_error(name):
+                raise
+    scenario = loaded.pop(BASE, None) or written.load(BASE)
+    files = scenario.files.union(*(one.files for one in loaded.values()))
+    # A run saves this scenario with the overrides applied, and must be able to load it again.
+    variants = {name: scenario.variants[name] for name in loaded}
+    return replace(scenario, files=files, variants=variants), loaded
+
+
+class _VariantLoader:
+    """Loads a scenario and its variants one by one, with the same overrides."""
+
+    def __init__(
+        self,
+        path: Path,
+        document: Document,
+        overrides: Sequence[str],
+        chosen: str | None,
+        skip_source_task: bool,
+    ) -> None:
+        self._path = path
+        self._overrides = overrides
+        self._chosen = chosen
+        self._skip_source_task = skip_source_task
+        self._document = apply_overrides(document, overrides)
+        self._base, self.changes = split_variants(self._document)
+        if len(self.changes) > MAX_VARIANTS:
+            raise ScenarioError(
+                codes.OUT_OF_RANGE,
+                f"the scenario has {len(self.changes):,} variants, but the maximum is"
+                f" {MAX_VARIANTS}",
+                where=self._document.get_file_location(("variants",)),
+                fix="divide them among several scenarios",
+            )
+        for name, changes in self.changes.items():
+            _check_variant_keys(name, changes)
+
+    def load(self, name: str) -> Scenario:
+        """Load and validate a variant, or the scenario itself for `BASE`."""
+        skip = self._skip_source_task
+        if name == BASE:
+            return _check_scenario(self._document, self._path, skip_source_task=skip)
+        document = _apply_variant(
+            self._base, self.changes[name], self._overrides, is_chosen=name == self._chosen
         )
-    documents = {
-        name: _apply_variant(base, name, part, overrides, is_chosen=name == variant)
-        for name, part in changes.items()
-    }
-    scenario = _check_scenario(document, path, skip_source_task=skip_source_task)
-    variants = {
-        name: _check_variant(changed, path, "variant", name, skip_source_task=skip_source_task)
-        for name, changed in documents.items()
-    }
-    files = scenario.files.union(*(changed.files for changed in variants.values()))
-    return replace(scenario, files=files), variants
+        return _check_variant(document, self._path, "variant", name, skip_source_task=skip)
+
+    def has_own_error(self, name: str) -> bool:
+        """Return whether a variant is invalid, and not merely because the scenario itself is."""
+        return not self._is_valid(name) and (name == BASE or self._is_valid(BASE))
+
+    def _is_valid(self, name: str) -> bool:
+        try:
+            self.load(name)
+        except P2pftlError:
+            return False
+        return True
 
 
 def list_method_notes(
@@ -232,14 +293,8 @@ def load_kernels(path: Path) -> dict[str, Kernel]:
     return file.kernels
 
 
-def _apply_variant(
-    document: Document, name: str, changes: Document, overrides: Sequence[str], *, is_chosen: bool
-) -> Document:
-    """Apply a variant's changes to a document, followed by the command-line overrides.
-
-    The chosen variant gets all overrides. Other variants skip any override that would change the
-    method they name or re-enable a section they disable.
-    """
+def _check_variant_keys(name: str, changes: Document) -> None:
+    """Raise unless a variant is a mapping of keys that a variant may change."""
     if not isinstance(changes.value, dict):
         raise ScenarioError(
             codes.WRONG_TYPE,
@@ -255,6 +310,16 @@ def _apply_variant(
                 where=changes.get_file_location((key,), key=True),
                 fix="remove it",
             )
+
+
+def _apply_variant(
+    document: Document, changes: Document, overrides: Sequence[str], *, is_chosen: bool
+) -> Document:
+    """Apply a variant's changes to a document, followed by the command-line overrides.
+
+    The chosen variant gets all overrides. Other variants skip any override that would change the
+    method they name or re-enable a section they disable.
+    """
     had_cloud = expand_method(document).value.get("cloud") is not None
     method = changes.value.get("method")
     apply = apply_overrides if is_chosen or method is None else apply_overrides_keeping_method

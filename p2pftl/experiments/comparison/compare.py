@@ -250,8 +250,9 @@ def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list
     elif options.methods is not None:
         rows = load_methods(options.file, options.settings, options.methods)
     else:
-        rows = load_variants(options.file, options.settings)
-        names = [*(row.name for row in rows), *METHODS]
+        rows = load_variants(options.file, options.settings, options.variants)
+        written = read_document(options.file).value.get("variants") or ()
+        names = [*(row.name for row in rows), *written, *METHODS]
         if tuning:
             for name in tuning.variants:
                 _require_known_name(name, "tune.variants", names)

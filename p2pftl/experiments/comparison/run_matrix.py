@@ -41,9 +41,9 @@ from p2pftl.experiments.runner.run_folder import (
 )
 from p2pftl.reporting.results import summary
 from p2pftl.scenario.load import (
+    BASE,
     MAX_NAME_LENGTH,
     MAX_VARIANTS,
-    load_scenario,
     load_source_task,
     load_with_variants,
 )
@@ -178,7 +178,7 @@ class RunSpec:
             ) from error
 
 
-def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
+def load_variants(file: Path, settings: Sequence[str], names: str | None = None) -> list[Variant]:
     """Return the variants of a scenario file.
 
     The unchanged scenario comes first, under the name of its method, such as `gossip` or
@@ -186,11 +186,13 @@ def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
 
     Args:
         settings: changes as KEY=VALUE, made in every variant
+        names: comma-separated names of the variants that `settings` must suit, by default all
 
     Raises:
         P2pftlError: if the scenario or a variant is invalid
     """
-    unchanged, changed = load_with_variants(file, settings)
+    running = None if names is None else [part.strip() for part in names.split(",")]
+    unchanged, changed = load_with_variants(file, settings, running=running)
     variants = []
     if all(unchanged.variants.values()):
         scenario = _prepare_run_scenario(unchanged, file, settings)
@@ -217,7 +219,9 @@ def load_variant(file: Path, settings: Sequence[str], method: str | None = None)
     variants = {} if method is None else {method: {"method": method}}
     place = f"method {method}"
     document = set_value(read_document(file), ("variants",), Document(variants, {}, {}), place)
-    scenario, switched = load_with_variants(file, settings, document=document)
+    scenario, switched = load_with_variants(
+        file, settings, running=[method or BASE], document=document
+    )
     return _prepare_run_scenario(scenario if method is None else switched[method], file, settings)
 
 
@@ -308,7 +312,8 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
 def load_first_grid_point(file: Path, settings: Sequence[str], axes: Sequence[str]) -> Scenario:
     """Load the scenario with the settings of the first grid point.
 
-    The scenario file alone may be invalid without the keys that the grid sets.
+    The scenario file alone may be invalid without the keys that the grid sets. Settings that suit
+    only some variants may be missing from the result, which is for its name, seeds and tuning.
 
     Args:
         settings: changes as KEY=VALUE
@@ -319,7 +324,7 @@ def load_first_grid_point(file: Path, settings: Sequence[str], axes: Sequence[st
     first_point = next(product(*map(parse_grid_axis, axes)))
     changes = _drop_method(format_grid_settings(first_point))
     # The variants are removed last, because a setting may change one key of a variant's policy.
-    return load_scenario(file, [*settings, *changes, "variants={}"])
+    return load_with_variants(file, [*settings, *changes, "variants={}"], running=())[0]
 
 
 def _drop_method(changes: Sequence[str]) -> list[str]:

@@ -7,7 +7,9 @@ from pathlib import Path
 import pytest
 
 from p2pftl.core.errors import P2pftlError, ScenarioError
+from p2pftl.experiments.comparison.run_matrix import load_first_grid_point, load_variants
 from p2pftl.scenario.load import load_scenario, load_with_variants
+from p2pftl.scenario.serialize import dump_scenario
 from tests.support.scenario.scenario_text import Refusal, Write
 
 VARIANTS = (
@@ -187,3 +189,30 @@ def test_error_names_variant_that_invalidates_base_scenario_key(
                 variants="{few: {topology: {twins: 4}}}",
             )
         )
+
+
+SIZES = "{few: {topology: {twins: 2}}, many: {topology: {twins: 20}}}"
+
+
+def test_override_need_not_suit_variant_that_does_not_run(write: Write) -> None:
+    path = write(variants=SIZES)
+    third = ["twins.ct-03.speed=2"]
+    scenario = load_scenario(path, third)
+    assert scenario.twins["ct-03"].speed == 2
+    with pytest.raises(P2pftlError, match=r"E120 .*variant few"):
+        load_scenario(path, third, variant="few")
+    with pytest.raises(P2pftlError, match=r"E120 .*variant few"):
+        load_variants(path, third)
+    path.write_text(dump_scenario(scenario))
+    assert load_scenario(path).twins == scenario.twins
+
+
+def test_override_need_not_suit_base_scenario_if_only_a_variant_runs(write: Write) -> None:
+    path = write(variants=SIZES)
+    last = ["twins.ct-20.speed=2", "seeds=[4]"]
+    assert load_scenario(path, last, variant="many").twins["ct-20"].speed == 2
+    base, many = load_variants(path, last, "many")
+    assert many.scenario.twins["ct-20"].speed == 2
+    assert load_first_grid_point(path, last, ()).seeds == (4,)
+    with pytest.raises(P2pftlError, match="E120"):
+        load_variants(path, last, f"many,{base.name}")
