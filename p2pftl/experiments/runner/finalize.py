@@ -31,6 +31,7 @@ from p2pftl.reporting.report.pages.benefit import describe_peer_weights
 from p2pftl.reporting.results import summary
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.headline import (
+    ALL_SITES_NOTE,
     AUROC,
     LOCAL,
     TRANSFER,
@@ -240,6 +241,7 @@ def _format_closing_lines(
     if confounding := document.get("evaluation", {}).get("confounding"):
         warnings += SiteConfounding(**confounding).list_warnings()
     notes = (
+        ALL_SITES_NOTE if read_headline_score(document).is_fallback else "",
         *document["data_notes"],
         early_stop,
         *outcome.notes,

@@ -128,6 +128,7 @@ class RunResult:
         unit: unit that is scored and that `test_images` counts, such as "image" or "study"
         fold_values: the `values` of each fold of a cross-validation; otherwise empty
         headline: the metric of the run's headline
+        is_fallback: whether the headline covers all sites because it is undefined within sites
     """
 
     variant: str
@@ -157,6 +158,7 @@ class RunResult:
     unit: str = "image"
     fold_values: Mapping[str, Sequence[float | None]] = field(default_factory=dict)
     headline: Metric | None = None
+    is_fallback: bool = False
     _known: dict[object, Estimate | None] = field(default_factory=dict, init=False, compare=False)
 
     @property
@@ -307,7 +309,7 @@ def _compute_values(result: RunResult, metrics: Sequence[str]) -> dict[str, floa
 def _add_headline(result: RunResult, record: RunRecord, twins: TwinSelection) -> RunResult:
     """Add the run's main score to its result, restricted to the sites of the selected twins."""
     metric = record.headline.metric
-    result = replace(result, headline=metric)
+    result = replace(result, headline=metric, is_fallback=record.headline.is_fallback)
     if metric.key in result.metrics:
         return result
     # Keep the results of single patients, which give the paired confidence intervals.

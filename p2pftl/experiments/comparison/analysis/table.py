@@ -33,6 +33,7 @@ from p2pftl.experiments.comparison.analysis.statistics import (
 )
 from p2pftl.experiments.comparison.run_matrix import Variant
 from p2pftl.reporting.results.evaluation.headline import (
+    ALL_SITES_NOTE,
     MAY_LEAK,
     SITE_PREFIX,
     list_score_caveats,
@@ -202,6 +203,10 @@ class ComparisonResults:
     def list_caveats(self) -> list[str]:
         """Return caveats about the data, missed rounds, convergence, folds and a single seed."""
         caveats = list(dict.fromkeys(note for run in self.runs for note in run.data_notes))
+        lead = self.headline_metric
+        covers_all_sites = not lead.test and not lead.key.startswith(SITE_PREFIX)
+        if covers_all_sites and any(run.is_fallback for run in self.runs):
+            caveats.append(ALL_SITES_NOTE)
         caveats += self._list_confounding_warnings()
         for row in self.finished_variants:
             runs = self.list_runs(row.name)

@@ -29,6 +29,7 @@ from p2pftl.reporting.report.pages.detection import FALSE_POSITIVES, SCAN_METRIC
 from p2pftl.reporting.report.pages.protocol import Audit
 from p2pftl.reporting.report.pages.structures import describe_worst_structure
 from p2pftl.reporting.results.evaluation.headline import (
+    ALL_SITES_NOTE,
     FEW_TEST_PATIENTS,
     LOCAL,
     TRANSFER,
@@ -198,6 +199,8 @@ def _compare_with_local(run: RunRecord) -> str:
 def _list_scope_limits(run: RunRecord) -> Iterator[str]:
     """Yield caveats about the sites that the run's main score covers."""
     headline = run.headline
+    if headline.is_fallback:
+        yield format_sentence(ALL_SITES_NOTE)
     sites = run.benefit.get("sites", {})
     unscored = {name for name, site in sites.items() if not site["used"]}
     if unscored and run.classifier and len(sites) > 1:

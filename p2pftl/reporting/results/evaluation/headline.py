@@ -36,6 +36,10 @@ TRANSFER = "transfer"
 SITE_PREFIX = "site_"
 FEW_TEST_PATIENTS = 30
 MAY_LEAK = "not split by patient"
+ALL_SITES_NOTE = (
+    "the result scores every model on the test set of all sites, not within sites, because too few"
+    " sites have test cases that allow a score of their own"
+)
 AUROC = Metric("auroc", "AUROC")
 
 
@@ -65,6 +69,7 @@ class Headline:
         may_leak: whether a patient may be in both the training and the test set. A gain then shows
             no benefit, because a model of more sites has seen more of the test patients.
         parts: the score of each structure, if the score is their mean; None for an untested one
+        is_fallback: whether the scope is "all" only because a score within sites was impossible
     """
 
     metric: Metric
@@ -73,6 +78,7 @@ class Headline:
     gains: Mapping[str, Gain | None] = field(default_factory=dict)
     may_leak: bool = False
     parts: Mapping[str, Interval | None] = field(default_factory=dict)
+    is_fallback: bool = False
 
     @property
     def caveats(self) -> list[str]:
@@ -126,7 +132,9 @@ def read_headline_score(summary: Mapping[str, Any]) -> Headline:
         score = entry["score"] and tuple(entry["score"])
         parts = {name: part and tuple(part) for name, part in entry.get("parts", {}).items()}
         may_leak = entry.get("may_leak", False)
-        return Headline(Metric(**entry["metric"]), entry["scope"], score, gains, may_leak, parts)
+        is_fallback = entry.get("is_fallback", False)
+        metric = Metric(**entry["metric"])
+        return Headline(metric, entry["scope"], score, gains, may_leak, parts, is_fallback)
     metric = MetricSet.from_list(summary["metrics"]).leading
     means = {LOCAL: summary["local_baseline"]["mean"]} if "local_baseline" in summary else {}
     return _build_headline(
@@ -191,7 +199,14 @@ def compute_headline_score(run: EvaluatedRun, baselines: Mapping[str, EvaluatedR
     if is_own and test.is_within_sites and not run.state.hosts_single_twin:
         metric = make_within_site_metric(metric)
     headline = _build_headline(metric, score, others, is_own=is_own)
-    return replace(headline, may_leak=may_divide_patients(run.state.facts.split_unit), parts=parts)
+    has_sites = len(run.predictions.tested_twins) > 1 and "tested_site" not in run.state.facts.data
+    is_fallback = headline.scope == "all" and test.lead != "all" and has_sites
+    return replace(
+        headline,
+        may_leak=may_divide_patients(run.state.facts.split_unit),
+        parts=parts,
+        is_fallback=is_fallback,
+    )
 
 
 def _build_headline(

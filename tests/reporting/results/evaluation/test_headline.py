@@ -49,6 +49,7 @@ def make_run(twins=("north", "south"), labels=LABELS, lead="auto"):
 def test_main_test_score_is_computed_within_each_site_where_possible(changes, expected):
     headline = compute_headline_score(*select_headline_predictions(make_run(**changes), {}))
     assert (headline.metric.key, headline.scope, headline.value) == expected
+    assert headline.is_fallback == ("labels" in changes)
 
 
 def test_gain_over_baseline_is_undefined_if_baseline_lacks_a_site():
