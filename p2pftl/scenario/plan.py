@@ -321,8 +321,13 @@ class Plan(Federation):
         """Count the test patients of each twin's site and of each held-out site."""
         own = {name: shard.own_test for name, shard in self.acquired_shards.items()}
         left_out = {site: shard.test for site, shard in self.left_out_shards.items()}
+        # Without patients, copies of an image share an ID, but each of them is tested.
+        is_by_image = self.catalogue.group == "image"
         return {
-            kind: {site: len({sample.patient for sample in test}) for site, test in tests.items()}
+            kind: {
+                site: len(test if is_by_image else {sample.patient for sample in test})
+                for site, test in tests.items()
+            }
             for kind, tests in (("own", own), ("left_out", left_out))
         }
 

@@ -33,8 +33,9 @@ def test_scenario_rejects_undefined_test_set_or_held_out_site_that_trains(write:
 
 def test_plan_reports_test_set_sizes_and_held_out_site(write: Write) -> None:
     file = write(data="{use: synthetic_ct, patients: 400, left_out_sites: [north]}")
-    text = format_test_sets(compile_plan(load_scenario(file)).to_plan_info()["data"])
-    assert re.findall(r"\d+", text)[:3] == ["71", "8", "9"]
+    plan = compile_plan(load_scenario(file))
+    text = format_test_sets(plan.to_plan_info()["data"])
+    assert re.findall(r"\d+", text)[:4] == [str(len(plan.test_samples)), "71", "8", "9"]
     assert "north" in text
     few = format_test_sets(compile_plan(load_scenario(write())).to_plan_info()["data"])
     assert "data.test" in few

@@ -108,12 +108,17 @@ def format_test_sets(data: DatasetInfo) -> str:
     """Describe the test patients by site, or return "" if the twins have separate domains."""
     if "tests" not in data:
         return ""
+    unit = data.get("unit", "image")
+    if site := data.get("tested_site"):
+        return f"{format_count(data['test'], unit)} of {site}, left out of training"
     own = data["tests"]["own"].values()
     left_out = data["tests"]["left_out"]
     fewest = min(own)
     most = max(own)
     each = f"{fewest}" if fewest == most else f"{fewest} to {most}"
     text = f"{format_count(sum(own), get_split_unit(data))} of all sites, {each} per site"
+    if sum(own) != data["test"]:
+        text = f"{format_count(data['test'], unit)} of {text}"
     if fewest < MIN_SITE_TEST_PATIENTS:
         text += " (too few to judge a single site: give more data, or a larger data.test)"
     if not left_out:

@@ -195,7 +195,7 @@ def _describe_data(facts: PlanInfo) -> str:
     split = (
         f"a domain each, {data['test']} test images in all"
         if facts.has_domains
-        else f"split {data['split']}, common test set {data['test']}"
+        else f"split {data['split']}"
     )
     groups = "" if facts.split_unit == "image" else f"{data['patients']} {facts.split_unit}s, "
     text = f"{data['use']} ({synthetic}{groups}{data['images']} images), {split}"
