@@ -198,7 +198,8 @@ def run(
         from p2pftl.simulation.ray.forking.control import warm_up_fork_server
 
         context.with_resource(warm_up_fork_server())
-    scenario = _load_scenario(file, settings, method, variant, seed, can_stop=not live)
+    scenario, notes = _load_scenario(file, settings, method, variant, seed, can_stop=not live)
+    _print_lines(notes)  # at once, while the user can still change the settings
     from p2pftl.experiments.runner import run as runner
     from p2pftl.reporting.report.terminal.live import choose_display
 
@@ -244,7 +245,7 @@ def validate(
     """Check a scenario without running it."""
     from p2pftl.scenario.robustness import describe_robustness
 
-    scenario = _load_scenario(file, settings, method, variant, seed)
+    scenario, notes = _load_scenario(file, settings, method, variant, seed)
     if scenario.privacy and scenario.privacy.public:
         from p2pftl.scenario.public_images import check_public_path
 
@@ -257,6 +258,7 @@ def validate(
     if scenario.variants:
         text += f", {format_count(len(scenario.variants), 'variant')}"
     print_text(f"{file} is valid: {text}")
+    _print_lines(notes)
     for warning in describe_robustness(scenario, graph).get("robustness", {}).get("warnings", ()):
         print_text(f"warning {warning}")
     _print_policy_files(scenario)
@@ -280,7 +282,7 @@ def plan(
         problem = "the output file already exists"
         fix = "delete it, or choose another --partition"
         raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(partition), fix=fix)
-    scenario = _load_scenario(file, settings, method, variant, seed)
+    scenario, notes = _load_scenario(file, settings, method, variant, seed)
     _print_policy_files(scenario)
     from p2pftl.experiments.runner.preview import preview_plan
     from p2pftl.reporting.report.terminal.plan_view import print_plan
@@ -294,6 +296,7 @@ def plan(
         profiles=preview.profiles,
         wall_time=preview.wall_time,
     )
+    _print_lines(notes)
     _print_fault_list(preview.federation.catalogue.fault_list)
     if preview.cache:
         print_text(preview.cache)
@@ -483,8 +486,8 @@ def _load_scenario(
     seed: int | None,
     *,
     can_stop: bool = True,
-) -> "Scenario":
-    """Load a scenario and print its notes. Unless `can_stop`, a method adds no early stopping."""
+) -> tuple["Scenario", list[str]]:
+    """Return a scenario and its notes. Unless `can_stop`, a method adds no early stopping."""
     from p2pftl.scenario.load import list_method_notes, load_scenario
 
     logger.info("loading %s", file)
@@ -494,9 +497,12 @@ def _load_scenario(
     scenario = load_scenario(file, changes, variant=variant, method=method)
     if "stop" in scenario.head_presets and not can_stop:
         scenario = load_scenario(file, ["stop=null", *changes], variant=variant, method=method)
-    for note in list_method_notes(scenario, file, changes, method):
-        print_text(note)
-    return scenario
+    return scenario, list_method_notes(scenario, file, changes, method)
+
+
+def _print_lines(lines: list[str]) -> None:
+    for line in lines:
+        print_text(line)
 
 
 def _refuse_options(options: dict[str, object], subject: str) -> None:

@@ -103,14 +103,14 @@ def predict(
     except OSError as error:
         raise make_write_error(out, error) from None
     print_text(f"model {model} ({trained.describe_self_check(trained.self_check_difference)})")
-    for message in predictions.format_messages():
-        print_text(message)
-    if trained.card["synthetic"]:
-        print_text("note this model was trained on synthetic images")
     print_text(f"table {out} ({format_count(len(predictions.rows), 'line')})")
     if page:
         page.write(page_file, {"answers": predictions.examples}, images=predictions.images)
         print_text(f"page {page_file} (it shows patients' images)")
+    for message in predictions.format_messages():
+        print_text(message)
+    if trained.card["synthetic"]:
+        print_text("note this model was trained on synthetic images")
     return 0
 
 
