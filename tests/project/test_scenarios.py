@@ -19,6 +19,7 @@ from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import build_plan_from_federation, compile_plan
 from tests.support.hub import require_hub_model
+from tests.support.reporting.run_reports import measure_replay
 from tests.support.runs import run_locally
 
 ROOT = Path(__file__).parents[2]
@@ -113,7 +114,9 @@ def test_quickstart_scenario_has_six_twins_baselines_and_network_faults() -> Non
 def test_quickstart_twins_learn_from_more_sites_until_absent_twin_catches_up(
     tmp_path: Path,
 ) -> None:
-    ran = run_locally("quickstart", "--no-report", out=tmp_path / "run")
+    ran = run_locally("quickstart", out=tmp_path / "run")
+    assert measure_replay(ran.page) < 100_000
+    assert 'class="status bad"' not in ran.page
     state = load_run(ran.folder).history.last_state
     records = state.records
     assert state.influence.site_counts.pop("ct-05") == [1, 6]

@@ -62,3 +62,9 @@ def recorded(run, stream):
         for event in stream:
             sink(event)
     return run
+
+
+def measure_replay(text):
+    """Return the bytes of a report's replay: its figure, the script, and all style sheets."""
+    parts = ('<figure class="replay".*?</figure>', "<script>.*?</script>", "<style>.*?</style>")
+    return sum(len(re.search(part, text, flags=re.S)[0].encode()) for part in parts)

@@ -74,6 +74,7 @@ def test_segmentation_run_reports_per_structure_and_per_patient_metrics(run: Run
     assert sum(parts.values()) / len(parts) == pytest.approx(summary["headline"]["score"][0])
     assert "true and predicted contours" in page.partition("Limitations")[0]
     assert (folder / "previews" / "ct-02-found.png").is_file()
+    assert (folder / "previews" / "ct-02.png").is_file()
     assert read_summary(run("again", local_baseline=True))["digest"] == summary["digest"]
 
 

@@ -20,7 +20,7 @@ from p2pftl.reporting.results.history import (
     build_history,
 )
 from p2pftl.reporting.results.summary import RunSummary, write_summary
-from tests.support.reporting.run_reports import recorded, write_report
+from tests.support.reporting.run_reports import measure_replay, recorded, write_report
 from tests.support.reporting.staged import MESSAGE, png, save, staged
 
 
@@ -65,6 +65,7 @@ def test_report_uses_singular_nouns_for_count_of_one(tmp_path):
 def test_html_report_contains_all_sections_in_under_400_kb(tmp_path):
     text = write_report(save(tmp_path / "run"))
     assert len(text) < 400_000
+    assert measure_replay(text) < 100_000
     for words in (
         "8 twins of CT scanners",
         "local-only baseline",

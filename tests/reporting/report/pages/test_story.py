@@ -1,0 +1,74 @@
+"""What a scenario scripted is its story, and red is for what nobody planned."""
+
+import io
+
+import pytest
+from rich.console import Console
+
+from p2pftl.core import events
+from p2pftl.reporting.report.pages.story import tell_story
+from p2pftl.reporting.report.pages.verdict import assess_run
+from p2pftl.reporting.report.terminal.live import LiveDisplay
+from p2pftl.reporting.results.finished_run import load_run
+from p2pftl.twin.transport.messages import DISHONEST_CODES
+from tests.support.reporting.run_reports import recorded
+
+
+def plan(**facts):
+    facts |= {"twins": {"north": {}, "south": {}}, "policies": {"exchange": "records"}}
+    return events.RunPlanned(
+        t=0.0, name="x", seed=1, rounds=2, classes=(), synthetic=True, facts=facts
+    )
+
+
+def script(kind, at=0.0):
+    return {"incidents": [{"kind": kind, "twins": ["south"], "at": at, "until": 9.0, "text": ""}]}
+
+
+MISS = events.Merged(t=2.0, twin="north", round=0, weights={}, staleness=0.0, missing=("south",))
+FORGERY = events.MessageRefused(
+    t=2.0, twin="north", sender="south", round=0, code=min(DISHONEST_CODES), reason=""
+)
+QUARANTINE = events.DeviceChanged(
+    t=2.0, twin="south", lifecycle="quarantined", status="fail", reason="", quality=0.0, health={}
+)
+DRIFT = events.IncidentBegan(t=1.0, twin="south", kind="hu_drift", text="")
+ATTACK = {"attacks": {"south": ["forge"]}}
+
+
+@pytest.mark.parametrize(
+    ("facts", "event", "is_scripted"),
+    [
+        (script("outage"), MISS, True),
+        (script("slow_scanner"), MISS, True),
+        (script("slow_scanner") | {"deadline_warnings": ["too short"]}, MISS, False),
+        (script("outage", at=5.0), MISS, False),
+        (script("hu_drift"), MISS, False),
+        ({}, MISS, False),
+        (ATTACK, FORGERY, True),
+        ({"attacks": {"north": ["forge"]}}, FORGERY, False),
+    ],
+)
+def test_report_has_a_finding_in_either_story_or_problems(tmp_path, facts, event, is_scripted):
+    run = load_run(recorded(tmp_path, [plan(**facts), event]))
+    assert ("south" in " ".join(tell_story(run)).lower()) == is_scripted
+    assert ("south" in " ".join(assess_run(run).faults).lower()) != is_scripted
+
+
+@pytest.mark.parametrize(
+    ("stream", "is_red"),
+    [
+        ([plan(), events.Crashed(t=1.0, twin="south", incarnation=1, scripted=True)], False),
+        ([plan(), events.Crashed(t=1.0, twin="south", incarnation=1, scripted=False)], True),
+        ([plan(**ATTACK), FORGERY], False),
+        ([plan(), FORGERY], True),
+        ([plan(), DRIFT, QUARANTINE], False),
+        ([plan(), QUARANTINE], True),
+    ],
+)
+def test_terminal_is_red_only_for_the_unplanned(stream, is_red):
+    console = Console(file=io.StringIO(), width=120)
+    view = LiveDisplay(console)
+    for event in stream:
+        view(event)
+    assert any("red" in str(part.style) for part in console.render(view.draw(120, 30))) == is_red
