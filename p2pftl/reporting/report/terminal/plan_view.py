@@ -81,12 +81,14 @@ def print_plan(
         *filter(None, [facts.unequal_shares]),
         *plan.data_notes,
     ):
-        screen.print(Text("note ", "yellow").append(note, "default"))
+        screen.print(Text("note ", "yellow").append(note, "default"), soft_wrap=True)
     warnings = [*facts.deadline_warnings, *facts.robustness.get("warnings", ())]
     if confounding := assess_site_confounding(facts.data.get("site_labels", {})):
         warnings += confounding.list_warnings()
     for warning in (*warnings, *list_noise_warnings(facts)):
-        screen.print(Text("warning ", "bold red").append(warning, "not bold default"))
+        screen.print(
+            Text("warning ", "bold red").append(warning, "not bold default"), soft_wrap=True
+        )
 
 
 def _describe_source_run(source: SourceTaskInfo) -> str:
