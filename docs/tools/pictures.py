@@ -24,7 +24,7 @@ from p2pftl.reporting.results import event_log
 IMAGES = Path(__file__).parents[1] / "images"
 WIDTH = 110  # terminal columns
 HEIGHT = 22  # terminal lines
-PAGE = (1200, 620)  # pixels
+PAGE = (1200, 885)  # pixels
 LARGEST = 300_000  # bytes
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 OPTIONS = (
