@@ -11,7 +11,6 @@ import shutil
 import signal
 import sys
 import threading
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TextIO
@@ -26,26 +25,11 @@ from p2pftl.core.utils.terminal_text import print_text, status_line
 
 PROGRESS_VARIABLE = "P2PFTL_PROGRESS"  # "0" turns the display off
 PIPE_SILENCE = 7.0  # seconds; below ten, because a slow import can hold up the thread
-MAX_DOUBLINGS = 5  # of the silence in a pipe, with each line about the same activity
 TERMINAL_SILENCE = 1.0  # seconds
 POLL_SECONDS = 0.25
 BAR_WIDTH = 12
 
 _is_showing = threading.Lock()
-
-
-class PipeSchedule:
-    """Spaces out the lines about a long activity, which a pipe cannot redraw."""
-
-    def __init__(self) -> None:
-        self._lines: Counter[str] = Counter()
-
-    def claim_line(self, title: str, silence: float) -> bool:
-        """Return whether an activity gets a line after `silence` seconds, and count it if so."""
-        if silence < PIPE_SILENCE * 2 ** min(self._lines[title], MAX_DOUBLINGS):
-            return False
-        self._lines[title] += 1
-        return True
 
 
 @contextmanager
@@ -73,16 +57,14 @@ def _report_until(stop: threading.Event, stream: TextIO) -> None:
     with suppress(OSError, ValueError):
         is_terminal = stream.isatty() and os.environ.get("TERM") != "dumb"
         max_silence = TERMINAL_SILENCE if is_terminal else PIPE_SILENCE
-        schedule = PipeSchedule()
         while not stop.wait(POLL_SECONDS):
             with status_line.lock:
-                silence = status_line.seconds_since_last_output()
-                if stop.is_set() or silence < max_silence:
+                if stop.is_set() or status_line.seconds_since_last_output() < max_silence:
                     continue
                 shown = select_activities_to_show(list_progress())
                 if is_terminal:
                     status_line.draw(_format_terminal_line(shown), stream)
-                elif shown and schedule.claim_line(shown[0].title, silence):
+                elif shown:
                     print_text("... " + " | ".join(map(format_progress, shown)), stream)
 
 

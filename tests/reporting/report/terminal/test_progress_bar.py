@@ -86,14 +86,3 @@ def test_progress_line_is_erased_before_other_terminal_output(
         print_text("result", terminal)
     assert "waiting" in terminal.getvalue()
     assert "\r\x1b[Kresult\n" in terminal.getvalue()
-
-
-def test_pipe_gets_ever_fewer_lines_about_one_activity(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress_bar, "PIPE_SILENCE", 7)
-    schedule = progress_bar.PipeSchedule()
-    times = [0]
-    for now in range(700):
-        if schedule.claim_line("rounds", now - times[-1]):
-            times.append(now)
-    assert times[1:] == [7, 21, 49, 105, 217, 441, 665]
-    assert schedule.claim_line("drawing the report", 7)
