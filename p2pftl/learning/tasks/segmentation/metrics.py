@@ -138,8 +138,10 @@ def compute_hd95(true: Mask, predicted: Mask, geometry: Geometry, box: Box) -> f
         sides = np.linalg.norm([geometry.row_step, geometry.column_step], axis=1)
         return math.hypot(sum(geometry.thicknesses), *sides * geometry.shape[1:])
     part = geometry.crop(box)
-    first = _find_surface(true, part)
-    second = _find_surface(predicted, part)
+    # In a single slice the surface is the outline. Top and bottom would make it the whole area.
+    axes = (1, 2) if geometry.shape[0] == 1 else (0, 1, 2)
+    first = _find_surface(true, part, axes)
+    second = _find_surface(predicted, part, axes)
     return max(_find_percentile(first, second), _find_percentile(second, first))
 
 
@@ -171,14 +173,15 @@ def _label_components(mask: Mask, at: Mask) -> tuple[npt.NDArray[np.int64], npt.
     return parts[at].astype(np.int64) - 1, np.bincount(parts[mask], minlength=count + 1)[1:]
 
 
-def _find_surface(mask: Mask, geometry: Geometry) -> Points:
-    """Return the coordinates [k, 3] of a mask's surface voxels, in mm."""
-    inner = mask[1:-1, 1:-1, 1:-1].copy()
-    for axis in range(3):
+def _find_surface(mask: Mask, geometry: Geometry, axes: Sequence[int]) -> Points:
+    """Return the coordinates [k, 3] in mm of the voxels that lack a neighbour along `axes`."""
+    core = tuple(slice(1, -1) if axis in axes else slice(None) for axis in range(3))
+    inner = mask[core].copy()
+    for axis in axes:
         for side in (slice(2, None), slice(-2)):  # many times as fast as binary_erosion
-            inner &= mask[tuple(side if k == axis else slice(1, -1) for k in range(3))]
+            inner &= mask[(*core[:axis], side, *core[axis + 1 :])]
     surface = mask.copy()
-    surface[1:-1, 1:-1, 1:-1] ^= inner
+    surface[core] ^= inner
     slices, *pixels = np.unravel_index(np.flatnonzero(surface), mask.shape)
     within = np.column_stack(pixels) @ np.array([geometry.row_step, geometry.column_step])
     return np.asarray(np.array(geometry.corners)[slices] + within)

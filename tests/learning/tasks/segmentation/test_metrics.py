@@ -12,6 +12,7 @@ from p2pftl.data.volumes.geometry import Geometry
 from p2pftl.data.volumes.regions import Region
 from p2pftl.learning.tasks.segmentation.metrics import (
     compute_dice,
+    compute_hd95,
     compute_segmentation_metrics,
     match_lesions,
 )
@@ -107,3 +108,11 @@ def test_segmentation_metrics_exclude_unlabelled_structures() -> None:
     assert scores["dice"] == 1
     assert scores["dice_by_structure"] == {"bone": 1, "fat": None}
     assert scores["hd95_by_patient"]["fat"] == [None] * 3
+
+
+def test_hd95_of_a_picture_is_the_distance_between_outlines() -> None:
+    true = np.ones((1, 100, 100), bool)
+    predicted = true.copy()
+    predicted[:, :4] = False
+    geometry = Geometry.from_affine(np.eye(4), true.shape)
+    assert compute_hd95(true, predicted, geometry, Region.from_mask(true).box) == 4
