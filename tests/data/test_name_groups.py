@@ -276,3 +276,8 @@ def test_unusable_pattern_is_refused(tmp_path, pattern, block):
     with pytest.raises(DataError) as caught:
         Images(str(tmp_path), size=16, group_pattern=pattern, block=block).list_samples({}, 0)
     assert (caught.value.code, caught.value.where) == (codes.PATIENT_IDENTITY, "data.group_pattern")
+
+
+@pytest.mark.parametrize("template", ["{}.png", "cju{}.jpg", "ID_{:.9}.png"])
+def test_many_random_names_that_begin_alike_give_no_groups(template):
+    assert find([template.format(sha256(bytes(k)).hexdigest()) for k in range(1000)]) is None

@@ -142,17 +142,25 @@ def _list_candidates(images: Sequence[_Image], prefix: str) -> Iterator[_Candida
     for levels in range(MAX_FOLDER_LEVELS, 0, -1):
         yield _Candidate("", "[^/]+", "/[^/]+" * levels + "$", levels + 1)
     lengths = Counter(len(re.findall(f"{_WORD}+", image.original)) for image in images)
-    regular = sum(count for _, count in lengths.most_common(MAX_NAME_SCHEMES))
-    if regular < MIN_MATCHED_SHARE * len(images):  # titles share words by chance
+    if not _are_regular(lengths):  # titles share words by chance
         return
     yield _Candidate(prefix, f"{_WORD}++")
     yield _Candidate(prefix, r"[^/\d]*[^\W\d_]", r"[ _(-]+\d[^/]*$")
     classes = _match_numbered_classes(images, prefix)
     yield _Candidate(prefix, classes + _THROUGH_NUMBER)
-    yield _Candidate(prefix, classes + r"[^/\d]*\d++")
+    # A word may be cut, as p7s12 is, unless its letters are random, as in a hash.
+    words = _Candidate(prefix + classes + r"[^/\d]*\d++", f"{_WORD}*+").list_keys(images)
+    if _are_regular(Counter(re.sub(r"\d+|^\D$", "9", word) for word in words)):
+        yield _Candidate(prefix, classes + r"[^/\d]*\d++")
     yield _Candidate("[^/]*?", r"(?i:patient|subject|case)[ _-]?\d++")
     for numbers in range(2, min(MAX_NUMBERS, max(lengths, default=0)) + 1):
         yield _Candidate(prefix, f"{classes}(?:{_THROUGH_NUMBER}){{{numbers}}}")
+
+
+def _are_regular(schemes: Counter[int] | Counter[str]) -> bool:
+    """Return whether nearly all names follow one of a few schemes, given the count of each."""
+    regular = sum(count for _, count in schemes.most_common(MAX_NAME_SCHEMES))
+    return regular >= MIN_MATCHED_SHARE * schemes.total()
 
 
 def _match_numbered_classes(images: Sequence[_Image], prefix: str) -> str:
