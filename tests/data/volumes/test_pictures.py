@@ -55,6 +55,8 @@ def make_source(path: Path, **keys: Any) -> Volumes:
         ("images/{}.png", "{name}/{}.png"),
         ("images/{}.png", "masks/{}_{name}.png"),
         ("{}.png", "{}_{name}_mask.png"),
+        ("images/images/ID{half}_{rest}.png", "masks/masks/ID{half}_mask_{rest}.png"),
+        ("volume-{half}_{rest}.png", "segmentation-{half}_{name}mask_{rest}.png"),
     ],
 )
 def test_each_layout_pairs_pictures_with_their_own_masks(
@@ -247,3 +249,11 @@ def test_site_recognises_a_picture_that_it_has_classified(tmp_path: Path) -> Non
     assert (
         make_source(tmp_path, at_site=True).list_samples({}, 0).identities == classified.identities
     )
+
+
+def test_copy_in_a_folder_named_after_segmentation_is_no_structure(tmp_path: Path) -> None:
+    for folder in ("slices", "lgg-mri-segmentation/slices"):
+        write_pictures(tmp_path / "data" / folder, "{}.png", "{}_mask.png")
+    cohort = read(start_source(tmp_path / "data"))
+    assert cohort.structures == ("label 1", "label 2")
+    np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS)

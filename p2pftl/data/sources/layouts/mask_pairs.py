@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -66,7 +67,9 @@ def pair_masks(folders: Mapping[Path, FolderNames], where: str) -> MaskPairs:
     Raises:
         DataError: E335 if a mask fits several pictures equally well
     """
+    folders = {file: _drop_repeated_folders(names) for file, names in folders.items()}
     marked = {file for file, names in folders.items() if _is_marked(file, names)}
+    marked -= _find_pictures_beside_masks(folders)
     index = _PictureIndex({file: folders[file] for file in folders if file not in marked})
     # A picture such as images/lung_seg_7.png only has the name of its data set.
     marked -= {
@@ -134,7 +137,7 @@ class _PictureIndex:
 
 
 def _split_stem(file: Path) -> _Words:
-    stem = re.sub(r"(?<=[a-z]{2})(?=[A-Z][a-z])", " ", file.stem)
+    stem = re.sub(r"(?<=[a-z]{2})(?=[A-Z][a-z]|masks?(?![a-z]))", " ", file.stem)
     return tuple(re.findall(r"[^\W\d_]+|\d+", stem.lower()))
 
 
@@ -143,7 +146,28 @@ def _drop_roles(words: _Words) -> _Words:
 
 
 def _is_marked(file: Path, names: FolderNames) -> bool:
-    return bool(find_mask_folder(names, ())) or any(map(_MASK_WORD.fullmatch, _split_stem(file)))
+    return bool(find_mask_folder(names, ())) or _has_mask_word(file)
+
+
+def _has_mask_word(file: Path) -> bool:
+    return any(map(_MASK_WORD.fullmatch, _split_stem(file)))
+
+
+def _drop_repeated_folders(names: FolderNames) -> FolderNames:
+    """Shorten images/images, which unpacking an archive into a folder of its name leaves."""
+    return tuple(name for above, name in pairwise(("", *names)) if name != above or name.isdigit())
+
+
+def _find_pictures_beside_masks(folders: Mapping[Path, FolderNames]) -> set[Path]:
+    """Find 7.png beside 7_mask.png, where a folder such as lung-segmentation names the data set."""
+    doubtful = {own for own in {*folders.values()} if name_structure(find_mask_folder(own, ()), "")}
+    keys = {
+        file: (names, _drop_roles(_split_stem(file)))
+        for file, names in folders.items()
+        if names in doubtful
+    }
+    masked = {key for file, key in keys.items() if _has_mask_word(file)}
+    return {file for file, key in keys.items() if key in masked and not _has_mask_word(file)}
 
 
 def _list_picture_names(mask: Path) -> Iterator[tuple[_Words, str]]:
@@ -157,6 +181,9 @@ def _list_picture_names(mask: Path) -> Iterator[tuple[_Words, str]]:
     for count in range(1, min(_MAX_NAME_WORDS, len(words)) + 1):
         if "".join(words[-count:]).isalpha():
             yield words[:-count], " ".join(words[-count:])
+    for k, (name, mark) in enumerate(pairwise(written)):  # such as liver_mask_7
+        if name.isalpha() and name in words and _MASK_WORD.fullmatch(mark):
+            yield _drop_roles(written[:k] + written[k + 1 :]), name
 
 
 def _list_places(names: FolderNames, words: _Words) -> Iterator[tuple[_Place, str, str]]:
