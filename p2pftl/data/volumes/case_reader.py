@@ -24,7 +24,13 @@ from p2pftl.data.volumes.dicom_masks import (
     read_contours,
     read_segments,
 )
-from p2pftl.data.volumes.formats import LabelMap, get_stem, is_volume_file, read_label_maps
+from p2pftl.data.volumes.formats import (
+    LabelMap,
+    get_stem,
+    is_volume_file,
+    name_mask_file,
+    read_label_maps,
+)
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import (
     Grid,
@@ -273,7 +279,9 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
             has_numbers: whether to read the file as a label map if its name matches no structure
         """
         stem = get_stem(path)  # a numeric file name is a patient number, not a label value
-        by_file = [] if self.labels or stem.isdigit() else found.match_mask_name(stem)
+        by_file = []
+        if not (self.labels or stem.isdigit()):
+            by_file = found.match_mask_name(stem) or found.match_mask_name(name_mask_file(path))
         if not (by_file or has_numbers or stem.lower().endswith(".seg")):
             found.count_outcome(VoxelOutcome.UNMATCHED, [""])
             return

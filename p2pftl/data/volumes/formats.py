@@ -51,6 +51,14 @@ def get_stem(path: Path) -> str:
     return _SUFFIX.sub("", path.name)
 
 
+def name_mask_file(path: Path) -> str:
+    """Return the structure that a file may be named after: liver for p7/p7_liver.seg.nrrd."""
+    name = re.sub(r"(?i)(?<=\D)\.seg$", "", get_stem(path))
+    if not re.search(r"\d", path.parent.name):  # liver/liver_tumour.nii names no case
+        return name
+    return re.sub(rf"^{re.escape(path.parent.name)}[ _-](?=\D)", "", name)
+
+
 def get_suffix(path: Path) -> str:
     """Return the suffix of any file in lower case. That of a volume can be .nii.gz."""
     return (path.name.removeprefix(get_stem(path)) or path.suffix).lower()

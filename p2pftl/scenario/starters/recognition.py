@@ -54,7 +54,13 @@ from p2pftl.data.volumes.cases import (
 )
 from p2pftl.data.volumes.dicom_masks import list_structure_names
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
-from p2pftl.data.volumes.formats import get_stem, is_volume_file, read_label_maps, read_volume_file
+from p2pftl.data.volumes.formats import (
+    get_stem,
+    is_volume_file,
+    name_mask_file,
+    read_label_maps,
+    read_volume_file,
+)
 from p2pftl.data.volumes.itk_files import is_itk_file
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.scales import SHIFTED, guess_intensity_scale
@@ -69,6 +75,7 @@ from p2pftl.scenario.starters.recognised_data import (
     add_faults_of_listing,
     sample_evenly,
 )
+from p2pftl.scenario.starters.volume_pairs import pair_volumes
 
 SAMPLED_FILES = 200  # DICOM headers that are read
 SAMPLED_CASES = 8  # cases whose masks are read
@@ -77,9 +84,6 @@ STRAY_FILES = 2  # DICOM or NIfTI files that are ignored beside another main for
 _PICTURE = "image"
 _DICOM = "DICOM file"
 _NIFTI = "NIfTI file"
-_IMAGE_WORD = re.compile(
-    r"(cts?|imgs?|images?|imaging|scans?|volumes?)(tr|ts)?|nii|gz|mh[ad]|nrrd|nhdr"
-)
 _VOC_NAME = re.compile(r"(?i)\d+(\.\d+)+(_\d+)?\.xml")
 _OUTLINE = re.compile(r"(?i)body|external|skin|couch.*")  # would cover the organs inside
 
@@ -160,6 +164,8 @@ def _recognise_files(
     )
     if headers and hints.allows_boxes and (boxed := _find_voc_files(data, root, annotations)):
         return boxed
+    if images is volume_files and (pairs := pair_volumes(base, volume_files, hints.labels)):
+        return _describe_masks(base, "paired by their names", pairs=pairs)
     if hints.labels:
         problem = f"found no labels for the {found}"
         fix = (
@@ -167,8 +173,6 @@ def _recognise_files(
             " Pascal VOC files"
         )
         raise DataError(codes.INVALID_LABEL, problem, where=str(hints.labels), fix=fix)
-    if images is volume_files and (pairs := _pair_masks(base, volume_files)):
-        return _describe_masks(base, "paired by their names", pairs=pairs)
     if images is slices and has_dicom_masks:
         if _has_masks_by_patient(base):
             return _describe_masks(base, "in a folder per patient")
@@ -495,29 +499,11 @@ def _select_masks(case: Case) -> dict[Path, str]:
     """Map each mask file of a case to its format: "volume file", "RTSTRUCT" or "SEG"."""
     return {
         file: kind.name
-        for file, kind in VolumeFinder().identify_files(case.mask, case.where).items()
+        for place in case.masks
+        for file, kind in VolumeFinder().identify_files(place, case.where).items()
         if kind.name in (VOLUME_FILE, "RTSTRUCT", "SEG")
         and not (kind.name == VOLUME_FILE and case.mask == case.image and _is_volume_name(file))
     }
-
-
-def _pair_masks(base: Path, volume_files: Iterable[Path]) -> list[Row]:
-    """Pair volumes and masks whose paths differ only in words such as "image" and "mask"."""
-    groups: dict[tuple[str, ...], list[tuple[str, str]]] = defaultdict(list)
-    for file in volume_files:
-        path = file.relative_to(base).as_posix()
-        words = re.findall(r"[^\W\d_]+|\d+", re.sub(r"(?<=\d)_0000(?=\.[mn])", "", path.lower()))
-        key = [w for w in words if not MASK_WORD.fullmatch(w) and not _IMAGE_WORD.fullmatch(w)]
-        role = "mask" if any(map(MASK_WORD.fullmatch, words)) else "image"
-        groups[tuple(key)].append((role, path))
-    pairs = (sorted(group) for group in groups.values())
-    # A volume without a mask keeps its line, so that the plan counts it too.
-    rows: list[Row] = [
-        {"image": "", "mask": "", **dict(pair)}
-        for pair in pairs
-        if [role for role, _ in pair] in (["image", "mask"], ["image"])
-    ]
-    return rows if any(row["mask"] for row in rows) else []
 
 
 def _describe_masks(
@@ -528,11 +514,7 @@ def _describe_masks(
     labels: Mapping[str, object] = {}
     notes = WarningCollector()
     if pairs:
-        cases = [
-            Case(str(base), base / p["image"], base / p["mask"], p["image"])
-            for p in pairs
-            if p["mask"]
-        ]
+        cases = [_make_case(base, pair) for pair in pairs if pair["mask"]]
         for image in (base / pair["image"] for pair in pairs if not pair["mask"]):
             notes.record_fault("cases", make_missing_mask_error(str(base)), file=image)
     else:
@@ -564,6 +546,12 @@ def _describe_masks(
         "volumes", found, base, patients, keys, pairs, origins=origins, images=images
     )
     return add_faults_of_listing(data, notes)
+
+
+def _make_case(base: Path, pair: Row) -> Case:
+    cells = [pair["mask"]] if os.path.lexists(base / pair["mask"]) else pair["mask"].split(";")
+    first, *more = (base / cell for cell in cells)
+    return Case(str(base), base / pair["image"], first, pair["image"], more_masks=(*more,))
 
 
 def _record_missing_masks(cases: Iterable[Case], notes: WarningCollector) -> None:
@@ -624,9 +612,12 @@ def _list_structures(case: Case, masks: Mapping[Path, str]) -> set[str]:
     for file, kind in masks.items():
         if kind != VOLUME_FILE:
             names.update(name.lower() for name in list_structure_names(file, case.where))
-        elif file == case.mask or len(masks) == 1 or file.name.lower().endswith(".seg.nrrd"):
+        elif len(masks) == 1 or file.name.lower().endswith(".seg.nrrd"):
             for layer in read_label_maps(file, case.where):
-                names.update(layer.names.get(n, str(n)).lower() for n in layer.values if n > 0)
+                if layer.names or len(masks) == 1:
+                    names.update(layer.names.get(n, str(n)).lower() for n in layer.values if n > 0)
+                else:
+                    names.add(name_mask_file(file).lower())
         else:
-            names.add(get_stem(file).lower())
+            names.add(name_mask_file(file).lower())
     return {name for name in names if not _OUTLINE.fullmatch(name)}
