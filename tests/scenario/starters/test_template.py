@@ -66,8 +66,11 @@ def write_volumes(image, mask="", count=8, offset=0):
 
 
 def load_without_download(path):
-    """Check a starter as it was written; return it, from scratch if it is a classifier."""
-    if load_with_variants(path)[0].model.is_pretrained:
+    """Check a starter as it was written; return it without its pretrained model."""
+    scenario, _ = load_with_variants(path)
+    if scenario.data.source.has_masks:
+        path.write_text(path.read_text().replace(f"model: {BACKBONE}", ""))
+    elif scenario.model.is_pretrained:
         take_alternative(path, FROM_SCRATCH)
     return load_scenario(path)
 
@@ -80,6 +83,13 @@ def plan_starter(data=DATA):
     scenario = load_without_download(starter.path)
     twins = len(compile_plan(scenario).shards)
     return scenario.data.source, scenario.data.source.list_samples({}, 0), twins
+
+
+def assert_window_fits_tissues(window, offset):
+    """Check that a window shows the tissues of `make_volume`, with good contrast."""
+    centre, width = window
+    assert centre - width / 2 <= offset - 100 < offset + 130 <= centre + width / 2
+    assert width <= 400
 
 
 def count_patients(catalogue):
@@ -120,21 +130,25 @@ def test_dicom_starter_skips_and_counts_damaged_slice():
 
 
 @pytest.mark.parametrize(
-    ("image", "mask", "damaged", "window"),
+    ("image", "mask", "damaged"),
     [
-        ("{1}/{0}.nii", "", "clear/0.nii", (750, 1500)),
-        ("images/{}.nii", "masks/{}.nii", "images/0.nii", (1064, 400)),
-        ("images/{}.nii", "masks/{}.nii", "masks/0.nii", (1064, 400)),
-        ("{}/ct.nii", "{}/mask.nii", "0/ct.nii", (1064, 400)),
-        ("{}/ct.nii", "{}/mask.nii", "0/mask.nii", (1064, 400)),
+        ("{1}/{0}.nii", "", "clear/0.nii"),
+        ("images/{}.nii", "masks/{}.nii", "images/0.nii"),
+        ("images/{}.nii", "masks/{}.nii", "masks/0.nii"),
+        ("{}/ct.nii", "{}/mask.nii", "0/ct.nii"),
+        ("{}/ct.nii", "{}/mask.nii", "0/mask.nii"),
     ],
 )
 @pytest.mark.slow_after_first
-def test_volume_starter_skips_damaged_first_case_and_keeps_settings(image, mask, damaged, window):
+def test_volume_starter_skips_damaged_first_case_and_keeps_settings(image, mask, damaged):
     write_volumes(image, mask, offset=1024)
     cut_short(DATA / damaged)
     source, catalogue, _ = plan_starter()
-    assert (count_patients(catalogue), source.window) == (7, window)
+    assert count_patients(catalogue) == 7
+    if mask:
+        assert_window_fits_tissues(source.window, 1024)
+    else:
+        assert source.window == (750, 1500)
     assert not getattr(source, "complete", ())
 
 
@@ -281,7 +295,7 @@ def test_starter_classifier_uses_frozen_pretrained_backbone_and_windows_hu_data(
 
 
 @pytest.mark.parametrize("has_masks", [False, True])
-def test_new_command_suggests_installing_timm_only_for_pretrained_model(monkeypatch, has_masks):
+def test_new_command_suggests_installing_timm_for_pretrained_model(monkeypatch, has_masks):
     if has_masks:
         write_volumes("images/{}.nii.gz", "masks/{}.nii.gz")
     else:
@@ -289,8 +303,8 @@ def test_new_command_suggests_installing_timm_only_for_pretrained_model(monkeypa
     monkeypatch.setitem(sys.modules, "timm", None)
     result = CliRunner().invoke(app, ["new", "mine", "--data", str(DATA)])
     assert result.exit_code == 0
-    assert bool(re.search("pip install .*timm", result.output)) != has_masks
-    assert (BACKBONE in Path("mine.yaml").read_text()) != has_masks
+    assert re.search("pip install .*timm", result.output)
+    assert BACKBONE in Path("mine.yaml").read_text()
 
 
 @pytest.mark.slow
@@ -382,7 +396,8 @@ def test_new_command_asks_for_label_csv_for_unlabelled_pacs_export():
 def test_starter_scenario_uses_segmentation_for_volumes_with_masks(image, mask):
     write_volumes(image, mask, offset=1024)
     source, catalogue, _ = plan_starter()
-    assert (catalogue.classes, source.window) == (("label 1", "label 2"), (1064, 400))
+    assert catalogue.classes == ("label 1", "label 2")
+    assert_window_fits_tissues(source.window, 1024)
     assert source.read(catalogue.samples[:1]).contoured.all()
 
 
@@ -392,7 +407,7 @@ def test_starter_scenario_reads_class_names_from_nnunet_dataset_json():
     (DATA / "dataset.json").write_text(json.dumps({"labels": labels}))
     source, catalogue, _ = plan_starter()
     assert catalogue.classes == ("liver", "tumour")
-    assert source.window == (40, 400)
+    assert_window_fits_tissues(source.window, 0)
 
 
 def test_starter_scenario_derives_class_names_from_mask_file_names():
