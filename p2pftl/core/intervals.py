@@ -54,7 +54,7 @@ class Estimate:
         influence: by how much each patient moves the value, [patients]; it sums to 0
         sizes: for a proportion, the minimum and maximum effective sample size, which apply if a
             patient's images always agree and if they are independent. None for other quantities.
-        lowest: lower bound of the quantity
+        lowest, highest: bounds of the quantity
         added_variance: extra variance for a difference of proportions, to allow for disagreements
             that a small sample does not show (after Agresti and Min 2005)
     """
@@ -65,6 +65,7 @@ class Estimate:
     sizes: tuple[float, float] | None = None
     lowest: float = -math.inf
     added_variance: float = 0.0
+    highest: float = math.inf
 
     def __sub__(self, other: Estimate) -> Estimate:
         """Return the paired difference of two estimates on the same patients."""
@@ -102,7 +103,7 @@ class Estimate:
         if self.sizes is None:
             half_width = stretch * math.sqrt(variance + self.added_variance)
             low = max(self.lowest, value - half_width)
-            high = value + half_width
+            high = min(self.highest, value + half_width)
             if self.added_variance:
                 low = max(-1.0, low)
                 high = min(1.0, high)
@@ -138,6 +139,11 @@ def estimate_mean(values: Floats, patients: Integers, counted: Bools) -> Estimat
     mean = float(values[counted].mean())
     influence = np.bincount(patients, np.where(counted, values - mean, 0.0)) / counted.sum()
     return Estimate(mean, influence, len(np.unique(patients[counted])), lowest=0.0)
+
+
+def bound_share(estimate: Estimate) -> Estimate:
+    """End the interval of a mean of fractions, such as Dice, at 1, unless the mean exceeds 1."""
+    return replace(estimate, highest=1.0) if estimate.value <= 1 else estimate
 
 
 def estimate_proportion(hits: Floats, trials: Floats, patients: Integers) -> Estimate | None:
@@ -257,7 +263,9 @@ def average_estimates(
         min_size, max_size = 1 / (shares**2 @ (1 / np.array([part.sizes for part in parts])))
         # A patient can count for several parts, and is still one patient.
         sizes = min(float(min_size), len(influence)), float(max_size)
-    return Estimate(value, influence, patients, sizes, min(part.lowest for part in parts))
+    lowest = min(part.lowest for part in parts)
+    highest = max(part.highest for part in parts)
+    return Estimate(value, influence, patients, sizes, lowest, highest=highest)
 
 
 def average_classes(estimates: Sequence[Estimate | None], patients: Integers) -> Estimate | None:

@@ -20,7 +20,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from p2pftl.core.intervals import Estimate, Interval, average_models, average_sites
+from p2pftl.core.intervals import Estimate, Interval, average_models, average_sites, bound_share
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.data.cohort import WHOLE_PATIENTS
 from p2pftl.reporting.results.chance import describe_chance_caveat
@@ -217,13 +217,19 @@ def _build_headline(
     is_own: bool,
 ) -> Headline:
     gains = {
-        name: Gain(other.interval, (score - other).interval) if score and other else None
+        name: Gain(_get_interval(other, metric), (score - other).interval)
+        if score and other
+        else None
         for name, other in baselines.items()
     }
-    interval = score.interval if score else None
+    interval = _get_interval(score, metric) if score else None
     if metric.test == "left_out":
         return Headline(metric, "left_out", interval, gains)
     return Headline(metric, "own" if is_own or metric.test else "all", interval, gains)
+
+
+def _get_interval(estimate: Estimate, metric: Metric) -> Interval:
+    return (bound_share(estimate) if metric.is_share else estimate).interval
 
 
 def _list_tested_sites(run: EvaluatedRun) -> list[str]:
@@ -288,7 +294,7 @@ def _estimate_parts(run: EvaluatedRun, metric: Metric) -> dict[str, Interval | N
     """Estimate the score of each structure, or return {} without scores for each case."""
     by_case = _collect_case_scores(run, metric)
     estimates = {part: by_case.estimate(part) for part in by_case.parts} if by_case else {}
-    return {part: one.interval if one else None for part, one in estimates.items()}
+    return {part: _get_interval(one, metric) if one else None for part, one in estimates.items()}
 
 
 def _collect_case_scores(run: EvaluatedRun, metric: Metric) -> PerCaseScores | None:

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from p2pftl.core.intervals import estimate_mean
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.reporting.results.evaluation.headline import (
     EvaluatedRun,
@@ -66,3 +67,13 @@ def test_dice_score_of_each_case_comes_from_model_of_its_own_site():
     }
     by_case = average_scores_over_twins(scores, sites=["north", "south", "attacker"])
     assert by_case["dice"].estimate().value == pytest.approx(0.8)
+
+
+@pytest.mark.parametrize("is_share", [True, False])
+def test_interval_of_a_mean_ends_at_one_only_for_a_share(is_share):
+    run = make_run(twins=())
+    run.state.metrics = MetricSet((Metric("dice", is_share=is_share),))
+    mean = estimate_mean(np.array([1, 1, 1, 0.5]), np.arange(4), np.ones(4, bool))
+    run.predictions.at_sites.update(north=mean, south=mean)
+    _, _, high = compute_headline_score(*select_headline_predictions(run, {})).score
+    assert high == 1 if is_share else high > 1
