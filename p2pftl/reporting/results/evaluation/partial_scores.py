@@ -63,9 +63,27 @@ def average_scores_over_twins(
             values = np.array([[other[key][part] for part in parts] for other in scores], float)
             cases = values.shape[-1]
             owners = np.array(patients) if len(patients) == cases else np.arange(cases)
-            by_case = values.mean(0)
+            by_case = _average_twins(values)
             if len(sites) == cases and test_scores.keys() & {*sites}:
                 is_own = [np.array(sites) == twin for twin in test_scores]
                 by_case = np.select(is_own, list(values), np.nan)
             averaged[key.removesuffix(SUFFIX)] = PerCaseScores(parts, by_case, owners)
     return averaged
+
+
+def _average_twins(values: Floats) -> Floats:
+    """Reduce [twins, parts, cases] to values whose mean is the mean of the twins' own means.
+
+    A case without the structure has a Dice only for the twins that wrongly predict it. Dropping
+    that case would forgive them. Instead, each twin's deviations from its mean are spread over all
+    cases that any twin has scored, which also keeps each patient's influence.
+    """
+    is_scored = ~np.isnan(values)
+    by_any = is_scored.any(0)
+    if (is_scored == by_any).all():
+        return np.asarray(values.mean(0))
+    counts = is_scored.sum(2, keepdims=True)
+    means = np.nansum(values, 2, keepdims=True) / counts.clip(1)
+    deviations = np.nan_to_num(values - means) * by_any.sum(1, keepdims=True) / counts.clip(1)
+    twins = np.count_nonzero(counts, axis=0).clip(1)
+    return np.where(by_any, (means + deviations).sum(0) / twins, np.nan)

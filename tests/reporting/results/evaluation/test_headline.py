@@ -77,3 +77,13 @@ def test_interval_of_a_mean_ends_at_one_only_for_a_share(is_share):
     run.predictions.at_sites.update(north=mean, south=mean)
     _, _, high = compute_headline_score(*select_headline_predictions(run, {})).score
     assert high == 1 if is_share else high > 1
+
+
+def test_false_positive_of_one_twin_counts_in_the_mean_over_twins():
+    scores = {
+        "north": {"dice_by_patient": {"tumour": [0.9, 0.7, None, None, None]}},
+        "south": {"dice_by_patient": {"tumour": [0.9, 0.7, 0.0, 0.0, None]}},
+    }
+    estimate = average_scores_over_twins(scores)["dice"].estimate()
+    assert estimate.value == pytest.approx((0.8 + 0.4) / 2)
+    assert estimate.influence == pytest.approx([0.0875, 0.0125, -0.05, -0.05, 0])
