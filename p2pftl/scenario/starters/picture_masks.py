@@ -15,6 +15,7 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Sample
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.sources.layouts.picture_cases import list_picture_cases
+from p2pftl.data.sources.name_patterns import MIN_UNNUMBERED_GROUPS
 from p2pftl.data.sources.table_patients import unify_sample_patients
 from p2pftl.data.volumes.cases import Case, check_has_mask
 from p2pftl.data.volumes.picture_masks import parse_label, read_picture_mask
@@ -75,7 +76,9 @@ def _name_structures_by_paths(cases: Sequence[Case]) -> dict[str, str]:
     counts = Counter(name for case in cases for name in {*case.mask_names})
     # A name that only one case has could be a patient's name.
     names = sorted(name for name, count in counts.items() if count > 1)
-    if len(names) < 2:
+    # So could many names of which no picture has two, as in masks/Smith/7.png.
+    are_patients = len(names) >= MIN_UNNUMBERED_GROUPS and counts.total() == len(cases)
+    if len(names) < 2 or are_patients:
         return {}
     unnamed = _name_structures_by_labels(cases, only_unnamed=True) if "" in names else {}
     return unnamed | {name: re.escape(name) for name in names if name}

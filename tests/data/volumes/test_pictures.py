@@ -257,3 +257,11 @@ def test_copy_in_a_folder_named_after_segmentation_is_no_structure(tmp_path: Pat
     cohort = read(start_source(tmp_path / "data"))
     assert cohort.structures == ("label 1", "label 2")
     np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS)
+
+
+def test_mask_folders_of_many_patients_name_no_structures(tmp_path: Path) -> None:
+    for k in range(24):
+        pixels, labels = make_picture(k)
+        save(tmp_path / f"data/images/{k}.png", pixels)
+        save(tmp_path / f"data/masks/Smith {k // 2}/{k}.png", labels)
+    assert [*start_source(tmp_path / "data").structures] == ["label 1", "label 2"]
