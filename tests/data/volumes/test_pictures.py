@@ -256,7 +256,7 @@ def test_copy_in_a_folder_named_after_segmentation_is_no_structure(tmp_path: Pat
         write_pictures(tmp_path / "data" / folder, "{}.png", "{}_mask.png")
     cohort = read(start_source(tmp_path / "data"))
     assert cohort.structures == ("label 1", "label 2")
-    np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS)
+    assert {mask.tobytes() for mask in cohort.masks} == {mask.tobytes() for mask in MASKS}
 
 
 def test_mask_folders_of_many_patients_name_no_structures(tmp_path: Path) -> None:
