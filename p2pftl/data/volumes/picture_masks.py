@@ -23,6 +23,7 @@ from p2pftl.data.volumes.geometry import Array, Shape
 from p2pftl.data.volumes.pictures import ArrayRow, has_colours, read_array_row, read_pages
 
 _SMEAR = 32  # grey levels by which compression can move a pixel inside a region
+_COLOUR_SMEAR = 48  # JPEG stores colours more coarsely; those of Pascal VOC differ by 64
 _PLATEAU = 5  # pixels; a region of this width is more than the blurred edge of another
 _MIN_EDGE_VALUES = 3
 _ASPECT_TOLERANCE = 0.02
@@ -177,8 +178,9 @@ def _add_plateaus(values: Array, levels: list[Array]) -> list[Array]:
     spread = ndimage.morphological_gradient(values, (1, _PLATEAU, _PLATEAU, 1)).max(3)
     flat = values[spread <= _SMEAR]
     _, firsts, counts = np.unique(_pack(flat), return_index=True, return_counts=True)
+    smear = _COLOUR_SMEAR if has_colours(values) else _SMEAR
     for value in flat[firsts[np.argsort(-counts, kind="stable")]]:
-        if np.abs(value - levels).max(1).min() > _SMEAR:
+        if np.abs(value - levels).max(1).min() > smear:
             pure = 255 * (value > 127)
             levels = [*levels, np.where(np.abs(value - pure) <= _SMEAR // 2, pure, value)]
     return levels

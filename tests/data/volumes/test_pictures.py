@@ -12,6 +12,7 @@ from PIL import Image
 from p2pftl.core.errors import DataError
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.volumes import Volumes
+from p2pftl.data.volumes.picture_masks import read_picture_mask
 from p2pftl.scenario.starters.template import write_starter_scenario
 from tests.support.data.mask_pictures import (
     COLOURS,
@@ -265,3 +266,11 @@ def test_mask_folders_of_many_patients_name_no_structures(tmp_path: Path) -> Non
         save(tmp_path / f"data/images/{k}.png", pixels)
         save(tmp_path / f"data/masks/Smith {k // 2}/{k}.png", labels)
     assert [*start_source(tmp_path / "data").structures] == ["label 1", "label 2"]
+
+
+def test_colour_that_jpeg_has_faded_is_no_further_label(tmp_path: Path) -> None:
+    mask = np.zeros((48, 48, 3), np.uint8)
+    mask[16:32, 16:32, 2] = 218
+    save(tmp_path / "mask.jpg", mask)
+    found = read_picture_mask(tmp_path / "mask.jpg", None, "", ["#0000ff"])
+    assert [*found.names.values()] == ["#0000ff"]
