@@ -305,6 +305,7 @@ def test_new_command_suggests_installing_timm_for_pretrained_model(monkeypatch, 
     assert result.exit_code == 0
     assert re.search("pip install .*timm", result.output)
     assert BACKBONE in Path("mine.yaml").read_text()
+    assert ("  patch: " in Path("mine.yaml").read_text()) == has_masks
 
 
 @pytest.mark.slow
