@@ -85,20 +85,33 @@ def find_source_conflicts(source: Any, target: Any) -> Iterator[tuple[tuple[str,
             f"{source.name} has a source task itself, and only one is allowed",
             f"remove `source` from {source.name}, and set `model.weights` there instead",
         )
-    # the last ReLU of squeezenet1_1 has no weights
-    fitting = (target.source_network_description, target.network_description)
-    trained = source.network_description.removesuffix("_linear")
-    if trained not in [network.removesuffix("_linear") for network in fitting]:
-        problem = f"{source.name} trains {source.network_description}, but this scenario needs"
-        yield path, f"{problem} {target.source_network_description}", "use the same network in both"
-    for key in target.task.initial_settings or ():
-        before = getattr(source.task, key, None)
-        after = getattr(target.task, key)
-        if before not in (None, after):
-            problem = f"{source.name} has task.{key} {before}, but this scenario has {after}"
-            yield path, problem, "use the same value in both"
+    for problem, fix in _compare_networks(source, target):
+        yield path, problem, fix
     is_saved_model = target.model.backbone.startswith(f"{LOCAL_OWNER}/")  # its folder has weights
     if target.weights is not None and not is_saved_model:
         section = target.weights_key[0]
         fix = f"keep one: `source: null`, or `{section}: {{weights: null}}`"
         yield target.weights_key, "the initial weights already come from the source task", fix
+
+
+def _compare_networks(source: Any, target: Any) -> Iterator[tuple[str, str]]:
+    """Yield a problem and a fix for each difference in the layers that `target` takes over."""
+    takes_only_backbone = target.builds_on_backbone and not target.source.head
+    if (
+        takes_only_backbone
+        and source.source_network_description == target.source_network_description
+    ):
+        return
+    # the last ReLU of squeezenet1_1 has no weights
+    fitting = (target.source_network_description, target.network_description)
+    trained = source.network_description.removesuffix("_linear")
+    if trained not in [network.removesuffix("_linear") for network in fitting]:
+        needed = target.network_description if target.source.head else fitting[0]
+        problem = f"{source.name} trains {source.network_description}, but this scenario needs"
+        yield f"{problem} {needed}", "use the same network in both"
+    for key in target.task.initial_settings or ():
+        before = getattr(source.task, key, None)
+        after = getattr(target.task, key)
+        if before not in (None, after):
+            problem = f"{source.name} has task.{key} {before}, but this scenario has {after}"
+            yield problem, "use the same value in both"

@@ -67,6 +67,30 @@ def test_encoder_computes_the_pretrained_feature_maps(
     torch.testing.assert_close(network.body(images), expected[: len(strides)], atol=1e-4, rtol=1e-3)
 
 
+@pytest.mark.slow
+def test_source_task_with_another_context_gives_only_its_encoder(tmp_path: Path) -> None:
+    (tmp_path / "first").mkdir()
+    first = {
+        "rounds": 1,
+        "topology": {"use": "complete", "twins": 2},
+        "method": "fedavg",
+        "data": VOLUMES,
+        "model": "resnet18",
+        "task": {"use": "segmentation", "patch": [16, 16]},
+        "training": {"steps": 1, "batch": 2},
+    }
+    source = {"scenario": str(write_scenario(tmp_path / "first", first))}
+    refused = run_with_encoder(tmp_path / "head", model="resnet18", source=source | {"head": True})
+    assert "E128" in refused.err
+    result = run_with_encoder(tmp_path, model="resnet18", source=source, transfer="head")
+    assert result.code == 0, result.err
+    before = load_file(tmp_path / "run/source/models/ct-01.safetensors")
+    name = "body.backbone.conv1.weight"
+    trained = load_model(tmp_path / MODEL).network.state_dict()
+    (after,) = (value for key, value in trained.items() if key.endswith(name))
+    torch.testing.assert_close(after, before[name])
+
+
 def test_transformer_is_refused_as_encoder(tmp_path: Path) -> None:
     hub.save_timm_model(tmp_path / "m", "test_vit")
     with pytest.raises(ScenarioError, match="E128"):
