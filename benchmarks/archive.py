@@ -1,13 +1,13 @@
 """Measure reading a DICOM archive: the first run, a second plan, and memory.
 
 The floor reads every file once with pydicom, on one core, and resamples it to 224 pixels. All times
-are wall times of whole commands, in turns. A folder holds CLASS/PATIENT/*.dcm.
+are wall times of whole commands, which alternate. A folder holds CLASS/PATIENT/*.dcm.
 
 first run: with an empty cache until training starts, less that time on two slices a patient.
 second plan: `p2pftl plan` after that run.
 memory: the peak of what no file backs, in a first run on --larger and on FOLDER.
 
-python -m benchmarks.archive FOLDER [--larger FOLDER] [--turns 3] [--executor ray] [--out FILE.json]
+python -m benchmarks.archive FOLDER [--larger FOLDER] [--repeat 3] [--executor ray] [--out FILE]
 """
 
 from __future__ import annotations
@@ -98,14 +98,14 @@ def measure(chosen: argparse.Namespace, work: Path) -> Iterator[dict[str, Any]]:
     floors = []
     firsts = []
     plans = []
-    for _ in range(chosen.turns):
+    for _ in range(chosen.repeat):
         floor = watch([sys.executable, "-c", FLOOR, str(archive.data)])
         floors.append(floor.ended - floor.started)
         start = empty.time_first_run()
         firsts.append(archive.time_first_run() - start)
         plan = archive.call("plan")
         plans.append(plan.ended - plan.started)
-    if chosen.turns:
+    if chosen.repeat:
         yield _compare("first run less an empty start / floor, s", firsts, floors)
         yield _compare("second plan / floor, s", plans, floors)
     if chosen.larger:
@@ -124,7 +124,7 @@ def main() -> None:
     options = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     options.add_argument("folder", type=Path)
     options.add_argument("--larger", type=Path, help="the same with more slices")
-    options.add_argument("--turns", type=int, default=3)
+    options.add_argument("--repeat", type=int, default=3)
     options.add_argument("--executor", choices=("local", "ray"), default="ray")
     options.add_argument("--out", type=Path)
     chosen = options.parse_args()

@@ -91,7 +91,7 @@ def time_python(arguments: Sequence[str], cache: Path) -> float:
 
 
 def compare_runs(images: int, twins: int, repeat: int, part: str) -> list[float]:
-    """Return the time of p2pftl as a multiple of the plain script's, for each turn."""
+    """Return the time of p2pftl as a multiple of the plain script's, for each repeat."""
     ratios = []
     with TemporaryDirectory() as name:
         cache = Path(name, "cache")
@@ -111,7 +111,7 @@ def compare_runs(images: int, twins: int, repeat: int, part: str) -> list[float]
 
 @torch.no_grad()
 def compare_embeddings(repeat: int) -> list[float]:
-    """Return the time of `embedding: stages` as a multiple of that of `all`, for each turn."""
+    """Return the time of `embedding: stages` as a multiple of that of `all`, for each repeat."""
     from p2pftl.learning.config import PretrainedSpec
     from p2pftl.learning.networks.build import build_model
     from p2pftl.learning.networks.pretrained.hub import pin_model
@@ -128,7 +128,7 @@ def compare_embeddings(repeat: int) -> list[float]:
             model(images)
             seconds.append(time.process_time() - started)
         ratios.append(seconds[0] / seconds[1])
-    return ratios[1:]  # the first turn warms up
+    return ratios[1:]  # the first repeat warms up
 
 
 def main() -> None:

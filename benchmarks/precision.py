@@ -1,10 +1,11 @@
 """Measure speed and accuracy of fp32 and bf16 against the same network in plain PyTorch.
 
-Training step (SGD) and scoring of 32 images 64x64 in one thread. All ways take turns, the best turn
-of each counts. The accuracy is that on discs in noise, fp32 and bf16 with the same seeds; the floor
-is fp32, contiguous.
+Training step (SGD) and scoring of 32 images 64x64 in one thread. All ways alternate; the best
+repeat of each counts. The accuracy is that on discs in noise, fp32 and bf16 with the same seeds;
+the floor is fp32, contiguous.
 
-python -m benchmarks.precision [--backbones NAME ...] [--accuracy NAME ...] [--turns 12] [--seeds 5]
+python -m benchmarks.precision [--backbones NAME ...] [--accuracy NAME ...] [--repeat 12]
+[--seeds 5]
 [--epochs 8] [--out FILE.json]
 """
 
@@ -196,7 +197,7 @@ def main() -> None:
             "networks whose accuracy is compared: hours for the larger ones where bf16 is emulated"
         ),
     )
-    options.add_argument("--turns", type=int, default=12)
+    options.add_argument("--repeat", type=int, default=12)
     options.add_argument("--seeds", type=int, default=5)
     options.add_argument(
         "--epochs",
@@ -215,7 +216,7 @@ def main() -> None:
         f" {'x floor':>8} {'both':>6}"
     )
     for backbone in chosen.backbones:
-        for row in speed(backbone, chosen.turns):
+        for row in speed(backbone, chosen.repeat):
             name = row["arithmetic"] + (" *" if row["auto"] else "")
             numbers = (
                 f"{row['train_ms']:14.3f} {row['train_times_floor']:8.2f} {row['score_ms']:14.3f}"

@@ -1,13 +1,13 @@
 """Measure what a pretrained backbone costs: features, LoRA, a second run, and memory.
 
-features, lora: one twin, in turns with a plain PyTorch loop in this process, in processor time.
+features, lora: one twin, against a plain PyTorch loop in this process, in processor time.
 rerun: `p2pftl run` with an empty feature cache and once more, in processor time of the command.
 memory: the peak of such a run with 2 and with 16 twins on the same images, with cached features.
 
 The images are noise unless --data gives class folders. The models are downloaded if need be.
 
 python -m benchmarks.pretrained [--models OWNER/NAME ...] [--parts features lora rerun memory]
-[--turns 5] [--images 621] [--data FOLDER] [--executor local] [--out FILE.json]
+[--repeat 5] [--images 621] [--data FOLDER] [--executor local] [--out FILE.json]
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ def draw_cohorts(images: int) -> Iterator[Cohort]:
 
 
 def take_turns(ours: Way, loops: Mapping[str, Way], images: int, turns: int) -> Row:
-    """Time p2pftl and the loop that is fastest in a first turn, which is not counted."""
+    """Time p2pftl and the loop that is fastest in a first repeat, which is not counted."""
 
     def time_way(way: Way, cohort: Cohort) -> float:
         started = time.process_time()
@@ -280,8 +280,8 @@ def measure(chosen: argparse.Namespace, root: Path) -> Iterator[Row]:
         folder = Path(tempfile.mkdtemp(dir=root))
         command = Command(model, data, folder, ("--executor", chosen.executor))
         parts: dict[str, list[Callable[[], Row]]] = {
-            "features": [partial(measure_features, model, folder, chosen.turns)],
-            "lora": [partial(measure_lora, model, folder, chosen.turns)],
+            "features": [partial(measure_features, model, folder, chosen.repeat)],
+            "lora": [partial(measure_lora, model, folder, chosen.repeat)],
             "rerun": [command.measure_rerun],
             "memory": [partial(command.measure_memory, head) for head in HEADS],
         }
@@ -294,7 +294,7 @@ def main() -> None:
     options = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     options.add_argument("--models", nargs="+", default=MODELS, metavar="OWNER/NAME")
     options.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
-    options.add_argument("--turns", type=int, default=5, help="of features and lora")
+    options.add_argument("--repeat", type=int, default=5, help="of features and lora")
     options.add_argument("--images", type=int, default=621, help="of rerun and memory")
     options.add_argument("--data", type=Path, help="class folders to take instead")
     options.add_argument("--executor", choices=("local", "ray"), default="local")

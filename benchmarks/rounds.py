@@ -111,7 +111,7 @@ def contenders(
 def row(work: Workload, one: Contender, everybody: Sequence[Contender]) -> dict[str, Any]:
     """The figures of one contender.
 
-    `x_floor`: against the faster fp32 loop, turn by turn; `x_best_floor`: against the fastest of
+    `x_floor`: against the faster fp32 loop, in each repeat; `x_best_floor`: against the fastest of
     all.
     """
     first = one.runs[0]

@@ -27,7 +27,7 @@ from benchmarks.table import rounds_table
 from benchmarks.workload import Workload
 
 OTHERS = {
-    "precision": ("--backbones", "compact", "--turns", "4", "--seeds", "1"),
+    "precision": ("--backbones", "compact", "--repeat", "4", "--seeds", "1"),
     "segmentation": (),
 }
 """Benchmarks that run by themselves, and the options that make them short."""

@@ -159,7 +159,7 @@ def peers_table(rows: Sequence[Row]) -> str:
     """Peers installed from the registry, on the same machine.
 
     How many times as long they take as the bare loop and as p2pftl. The ratios have a 95 %
-    interval over the turns. The seconds of a round have their quartiles.
+    interval over the repeats. The seconds of a round have their quartiles.
     """
     head = [
         "peer",
@@ -289,7 +289,7 @@ def _spread(row: Row, key: str) -> str:
 
 
 def _format_ratio(row: Row, key: str) -> str:
-    """Format the geometric mean of one ratio per turn, with its 95 % t interval.
+    """Format the geometric mean of one ratio per repeat, with its 95 % t interval.
 
     The interval is computed on logarithms, so that the inverse ratio has the inverse limits.
     """

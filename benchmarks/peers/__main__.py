@@ -6,7 +6,7 @@ python -m benchmarks.peers flower nvflare fluke p2pfl [--points M1:8 M2:8] [--ro
 Each peer gets its own environment with the torch version of constraints.txt. That takes 2 to 6 GB
 and some minutes. The environments are temporary unless --environments names a folder for them.
 
-One turn runs the bare loop, every peer and p2pftl once. Ratios compare runs of the same turn.
+One repeat runs the bare loop, every peer and p2pftl once. Ratios compare runs of the same repeat.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def run_peer(
 def measure_peers(
     pythons: Mapping[str, Path], work: Workload, folder: Path, repeat: int, *, memory: bool
 ) -> list[dict[str, Any]]:
-    """Run the bare loop, the peers and p2pftl in `repeat` turns, and return a row for each peer.
+    """Run the bare loop, the peers and p2pftl `repeat` times, and return a row for each peer.
 
     Args:
         pythons: the Python of each peer's environment, by the peer's name
@@ -182,7 +182,7 @@ def main() -> None:
         help=f"models: {', '.join(MODELS)}",
     )
     options.add_argument("--rounds", type=int, default=4)
-    options.add_argument("--repeat", type=int, default=7, help="number of turns")
+    options.add_argument("--repeat", type=int, default=7, help="number of repeats")
     options.add_argument(
         "--no-memory", action="store_true", help="leave out the extra runs that sample memory"
     )

@@ -1,4 +1,4 @@
-# The nodules and their features. The study embeds them once, and deals them to sites itself.
+# The nodules and their features. The study embeds them once, and assigns them to sites itself.
 name: forgers-nodules
 rounds: 1
 topology: {use: ring, twins: 5}

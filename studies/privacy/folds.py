@@ -46,17 +46,19 @@ def deal_patients(nodules: Nodules, sites: Labels, parts: int, key: object) -> L
 
 
 def compare_heads(
-    nodules: Nodules, sites: Labels, projections: Mapping[str, Projection], dealings: int
+    nodules: Nodules, sites: Labels, projections: Mapping[str, Projection], repetitions: int
 ) -> Variants:
     """Return the AUROC of each head, and its difference to the best that sites reach alone."""
-    folds = np.array([deal_patients(nodules, sites, FOLDS, number) for number in range(dealings)])
+    folds = np.array(
+        [deal_patients(nodules, sites, FOLDS, number) for number in range(repetitions)]
+    )
     scores: dict[str, Floats] = defaultdict(lambda: np.zeros(folds.shape))
-    for dealing, fold in np.ndindex(dealings, FOLDS):
-        is_test = folds[dealing] == fold
+    for repetition, fold in np.ndindex(repetitions, FOLDS):
+        is_test = folds[repetition] == fold
         training = {str(j): nodules.select(~is_test & (sites == j)) for j in np.unique(sites)}
-        for site, name, head in _list_heads(training, projections, f"{dealing} {fold}"):
+        for site, name, head in _list_heads(training, projections, f"{repetition} {fold}"):
             rows = is_test & (sites == int(site))
-            scores[name][dealing, rows] = heads.compute_scores(head, nodules.embeddings[rows])
+            scores[name][repetition, rows] = heads.compute_scores(head, nodules.embeddings[rows])
     estimate = partial(estimate_site_auroc, nodules=nodules, sites=sites)
     dealt = {name: [*map(estimate, own, folds)] for name, own in scores.items()}
     means = {name: mean for name, own in dealt.items() if (mean := average_models(own))}

@@ -33,7 +33,7 @@ EPSILON = 3
 
 
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
-    """Return the results of the study, with `repeats` dealings of the patients to folds."""
+    """Return the results of the study, with `repeats` repetitions of the cross-validation."""
     data = scenarios.parent / "data"
     file = scenarios / "nodules.yaml"
     check_data(data)

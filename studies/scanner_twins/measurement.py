@@ -33,7 +33,7 @@ from studies.measure import compare_estimates, compare_variants, list_interval
 from studies.study import Experiment, Results, Variants
 
 FOLDS = 5
-DEALINGS = {"nodules": 3, "slices": 1}
+REPETITIONS = {"nodules": 3, "slices": 1}
 BASELINE = "gossip"
 WITH_DIAMETER = "with-diameter"
 PRIVATE = "private"
@@ -67,9 +67,9 @@ class CrossValidation:
     def folder(self) -> Path:
         return self.out / "-".join((self.variant, *self.settings))
 
-    def run(self, dealings: int) -> list[RunResult]:
-        """Run what is missing, and return the joined folds of each dealing."""
-        seeds = [*range(1, dealings + 1)]
+    def run(self, repetitions: int) -> list[RunResult]:
+        """Run what is missing, and return the joined folds of each repetition."""
+        seeds = [*range(1, repetitions + 1)]
         settings = [
             f"seeds={seeds}",
             *(f"variants.{self.variant}.{text}" for text in self.settings),
@@ -78,14 +78,14 @@ class CrossValidation:
             self.file.name, [], self.variant, settings, folds=str(self.folds), variants=self.variant
         )
         compare_variants(experiment, self.file.parent, self.folder)
-        return [self._read_dealing(seed) for seed in seeds]
+        return [self._read_repetition(seed) for seed in seeds]
 
     def with_setting(self, key: str, value: float) -> CrossValidation:
         """Return a copy that also overrides `key`."""
         return replace(self, settings=(*self.settings, f"{key}={value}"))
 
     def tune(self, grid: Grid) -> dict[float, float]:
-        """Return the first dealing's AUROC within sites for each value that the search tries."""
+        """Return the first repetition's AUROC within sites for each value that the search tries."""
 
         def score(value: float) -> float:
             (result,) = self.with_setting(grid.key, value).run(1)
@@ -96,23 +96,23 @@ class CrossValidation:
     def list_runs(self, seed: int) -> list[Path]:
         return [self.folder / self.variant / f"seed-{seed}-fold-{k + 1}" for k in range(self.folds)]
 
-    def _read_dealing(self, seed: int) -> RunResult:
+    def _read_repetition(self, seed: int) -> RunResult:
         runs = map(load_run, self.list_runs(seed))
         return join_folds([collect_run_result(self.variant, seed, run) for run in runs])
 
 
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
-    """Return the results on nodules and slices. Few `repeats` reduce the folds and dealings."""
+    """Return the results on nodules and slices. Few `repeats` reduce the folds and repetitions."""
     write_block_table(scenarios / "slices.yaml", out / "slices.csv")
     results = {}
-    for name, dealings in DEALINGS.items():
+    for name, repetitions in REPETITIONS.items():
         file = scenarios / f"{name}.yaml"
         projection = out / f"{name}.safetensors"
         if not projection.exists():  # once, instead of in every private run
             plan = compile_plan(pin_pretrained_model(load_scenario(file)))
             projection.write_bytes(public_images.project(plan, None).to_bytes())
         folds = min(FOLDS, repeats + 1)
-        results[name] = _compare_methods(file, out / name, folds, min(dealings, repeats))
+        results[name] = _compare_methods(file, out / name, folds, min(repetitions, repeats))
     return results
 
 
@@ -129,7 +129,7 @@ def write_block_table(scenario: Path, table: Path) -> None:
         csv.writer(stream).writerows([("file", "label", "patient"), *lines])
 
 
-def _compare_methods(file: Path, out: Path, folds: int, dealings: int) -> Variants:
+def _compare_methods(file: Path, out: Path, folds: int, repetitions: int) -> Variants:
     methods = {
         name: CrossValidation(file, out, folds, name) for name in load_scenario(file).variants
     }
@@ -142,10 +142,10 @@ def _compare_methods(file: Path, out: Path, folds: int, dealings: int) -> Varian
         details[name] = summarize_search(methods[name].tune(grid))
         methods[name] = methods[name].with_setting(grid.key, details[name]["best"])
 
-    # Run all dealings, and compare the predictions.
+    # Run all repetitions, and compare the predictions.
     predictions = {}
     for name, validation in methods.items():
-        results = validation.run(dealings)
+        results = validation.run(repetitions)
         predictions[name] = results
         points = [find_convergence(result.evaluations["auroc"]) for result in results]
         costs = [(point.round, point.t, point.bytes) for point in points]
@@ -157,7 +157,7 @@ def _compare_methods(file: Path, out: Path, folds: int, dealings: int) -> Varian
         ]
     # A private run has folds of its own, so its difference is to the baseline on these folds.
     paired = {
-        BASELINE: replace(methods[PRIVATE], settings=WITHOUT_PRIVACY).run(dealings),
+        BASELINE: replace(methods[PRIVATE], settings=WITHOUT_PRIVACY).run(repetitions),
         PRIVATE: predictions.pop(PRIVATE),
     }
     compared = compare_predictions(paired) | compare_predictions(predictions)
@@ -185,7 +185,7 @@ def compare_predictions(
     """Return each method's scores, and for both AUROCs its paired difference to `BASELINE`.
 
     Args:
-        methods: the predictions of each method in each dealing of the folds
+        methods: the predictions of each method in each repetition of the cross-validation
     """
     scores = {name: _score_at_sites(own) for name, own in methods.items()}
     for metric in (SITE_AUROC, "auroc"):
@@ -195,21 +195,27 @@ def compare_predictions(
     return scores
 
 
-def _score_at_sites(dealings: Sequence[RunResult]) -> dict[str, Any]:
-    """Score each image with the model of its own site, and average over the dealings."""
-    used = [replace(dealing, predictions=dealing.site_predictions) for dealing in dealings]
+def _score_at_sites(repetitions: Sequence[RunResult]) -> dict[str, Any]:
+    """Score each image with the model of its own site, and average over the repetitions."""
+    used = [
+        replace(repetition, predictions=repetition.site_predictions) for repetition in repetitions
+    ]
     first = used[0].predictions
     assert first is not None
     sites = {}
     for site in np.unique(first.sites).tolist():
-        if auroc := average_models([dealing.estimate_metric(SITE_AUROC, site) for dealing in used]):
+        if auroc := average_models(
+            [repetition.estimate_metric(SITE_AUROC, site) for repetition in used]
+        ):
             sites[site] = [auroc.value, len({*first.patients[first.sites == site]})]
     means = {metric: {"mean": list_interval(_estimate(used, metric))} for metric in CLASS_METRICS}
     return {**means, "sites": sites}
 
 
-def _estimate(dealings: Sequence[RunResult], metric: str) -> SeedEstimate:
-    estimates = tuple(filter(None, (dealing.estimate_metric(metric) for dealing in dealings)))
-    assert len(estimates) == len(dealings)
+def _estimate(repetitions: Sequence[RunResult], metric: str) -> SeedEstimate:
+    estimates = tuple(
+        filter(None, (repetition.estimate_metric(metric) for repetition in repetitions))
+    )
+    assert len(estimates) == len(repetitions)
     values = np.array([estimate.value for estimate in estimates])
     return SeedEstimate(values, by_patient=estimates, limits=(0, 1), has_folds=True)

@@ -1,6 +1,6 @@
 """Divide the patients of a private simulation among twins and parts.
 
-A stratified split deals all patients together, so that one more patient moves many others.
+A stratified split assigns all patients together, so that one more patient moves many others.
 A private run therefore draws twin, part and fold from the seed and the patient's own key.
 """
 
