@@ -31,6 +31,17 @@ def format_difference(estimate: Mapping[str, Any]) -> str:
     return f"{mean} ({low} to {high}){verdict}"
 
 
+def omit_verdicts(variants: Variants) -> Variants:
+    """Return results without "better" or "worse", as `compare` does for data without patients."""
+    return {
+        name: {
+            key: value | {"verdict": "undecided"} if isinstance(value, dict) else value
+            for key, value in variant.items()
+        }
+        for name, variant in variants.items()
+    }
+
+
 def format_search(search: Mapping[str, Any]) -> tuple[str, str]:
     """Format the tried values of a tuned setting with their scores, and the chosen value."""
     tried = ", ".join(f"{value:g} ({100 * score:.1f})" for value, score in search["tried"])

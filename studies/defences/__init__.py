@@ -7,7 +7,13 @@ from pathlib import Path
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.table import Table
 from studies.grid import Grid
-from studies.layout import chart_means, format_interval, format_search, tabulate_scores
+from studies.layout import (
+    chart_means,
+    format_interval,
+    format_search,
+    omit_verdicts,
+    tabulate_scores,
+)
 from studies.measure import run_experiment, tune_variant
 from studies.study import Experiment, Results, Study, Variants
 
@@ -55,7 +61,7 @@ def build_tables(results: Results) -> dict[str, Table]:
     return {
         "tuning": Table(["method", "learning rates (accuracy)", ">chosen"], searches),
         "attacks": Table(["attack", *DEFENCES.values()], rows),
-        "privacy": tabulate_scores(results["privacy"], BUDGETS, METRICS),
+        "privacy": tabulate_scores(omit_verdicts(results["privacy"]), BUDGETS, METRICS),
     }
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.table import Table
-from studies.layout import Titles, chart_means, format_search, tabulate_scores
+from studies.layout import Titles, chart_means, format_search, omit_verdicts, tabulate_scores
 from studies.study import Results, Study, Variants
 
 METHODS = {
@@ -42,6 +42,7 @@ def select_titles(methods: Variants) -> Titles:
 
 def build_tables(results: Results) -> dict[str, Table]:
     metrics = {"confounded": SCORES, "plain": SCORES, "slices": ACCURACY | {"auroc": "AUROC"}}
+    results = {**results, "slices": omit_verdicts(results["slices"])}
     tables = {
         key: tabulate_scores(own, select_titles(own), metrics[key]) for key, own in results.items()
     }

@@ -6,7 +6,13 @@ from pathlib import Path
 
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.table import Table
-from studies.layout import chart_means, format_interval, format_search, tabulate_scores
+from studies.layout import (
+    chart_means,
+    format_interval,
+    format_search,
+    omit_verdicts,
+    tabulate_scores,
+)
 from studies.study import Results, Study
 
 METHODS = {
@@ -42,11 +48,12 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
 
 def build_tables(results: Results) -> dict[str, Table]:
     methods = results["methods"]
+    starters = {name: omit_verdicts(results[name]) for name in LABEL_SETS}
     searches = [[METHODS[name], *format_search(methods[name])] for name in TUNED]
     inputs = [[title, format_interval(results["shortcut"][key])] for key, title in INPUTS.items()]
     return {
-        **{name: tabulate_scores(results[name], STARTER, METRICS) for name in LABEL_SETS},
-        "methods": tabulate_scores(methods, METHODS, METRICS),
+        **{name: tabulate_scores(starters[name], STARTER, METRICS) for name in LABEL_SETS},
+        "methods": tabulate_scores(omit_verdicts(methods), METHODS, METRICS),
         "tuning": Table(["method", "learning rates (mAP@0.5)", ">chosen"], searches),
         "shortcut": Table(["the classifier sees", "accuracy"], inputs),
     }

@@ -7,7 +7,13 @@ from pathlib import Path
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.report.figures.rows import ScoreChart
 from p2pftl.reporting.results.table import Table
-from studies.layout import format_difference, format_interval, format_search, tabulate_scores
+from studies.layout import (
+    format_difference,
+    format_interval,
+    format_search,
+    omit_verdicts,
+    tabulate_scores,
+)
 from studies.study import Results, Study, Variants
 
 METHODS = {
@@ -67,7 +73,7 @@ def tabulate_convergence(results: Results) -> Table:
 
 def build_tables(results: Results) -> dict[str, Table]:
     nodules = results["nodules"]
-    slices = results["slices"]
+    slices = omit_verdicts(results["slices"])
     return {
         "nodules": tabulate_scores(
             nodules, METHODS, {"site_auroc": AUROCS["site_auroc"], **SCORES}

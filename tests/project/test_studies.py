@@ -82,6 +82,22 @@ def test_experiment_command_reports_missing_data_in_one_error_line(
     assert re.fullmatch(r"E\d{3} .*\n", capsys.readouterr().err)
 
 
+@pytest.mark.parametrize(
+    ("name", "table", "has_patients"),
+    [
+        ("scanner-twins", "nodules", True),
+        ("scanner-twins", "slices", False),
+        ("radiographs", "methods", False),
+        ("radiographs", "infection", False),
+    ],
+)
+def test_tables_give_verdicts_only_for_data_with_patients(
+    name: str, table: str, has_patients: bool
+) -> None:
+    text = load_study(name).build_tables(read_results(name))[table].to_markdown()
+    assert ("worse" in text) == has_patients
+
+
 def test_score_difference_is_formatted_in_percentage_points_with_verdict() -> None:
     estimate = {"difference": [-0.0512, -0.1, -0.0001], "verdict": "worse"}
     assert format_difference(estimate) == "-5.1 (-10.0 to +0.0), worse"
