@@ -52,6 +52,17 @@ def tabulate_aurocs(methods: Variants, *metrics: str) -> Table:
     return Table(["method", *(x for m in metrics for x in (AUROCS[m], "difference"))], rows)
 
 
+def tabulate_readme(methods: Variants) -> Table:
+    """Tabulate the main methods' AUROC with the bytes that they sent until convergence."""
+    sent = {name: f"{methods[name]['converged'][2] / 1e6:.0f} MB" for name in COMMUNICATING}
+    sent |= {"local": "nothing", "pooled": "all images"}
+    rows = []
+    for name in README_METHODS:
+        auroc = methods[name]["site_auroc"]
+        rows.append([METHODS[name], format_interval(auroc), format_difference(auroc), sent[name]])
+    return Table(["method", AUROCS["site_auroc"], "difference", "sent"], rows)
+
+
 def tabulate_tuning(results: Results) -> Table:
     rows = []
     for key, methods in results.items():
@@ -78,7 +89,7 @@ def build_tables(results: Results) -> dict[str, Table]:
         "nodules": tabulate_scores(
             nodules, METHODS, {"site_auroc": AUROCS["site_auroc"], **SCORES}
         ),
-        "readme": tabulate_aurocs({name: nodules[name] for name in README_METHODS}, "site_auroc"),
+        "readme": tabulate_readme(nodules),
         "slices": tabulate_aurocs(slices, *AUROCS),
         "tuning": tabulate_tuning(results),
         "convergence": tabulate_convergence(results),

@@ -66,6 +66,7 @@ SMALL = (
 )
 # start of a command -> options that make it quick
 SHORTENED = {
+    "p2pftl run example.yaml": "--executor local",
     "p2pftl run scenarios/private.yaml": "--executor local --set rounds=1 --set data.patients=16",
     "p2pftl run scenarios/attack.yaml": "--executor local --set rounds=2",
     "p2pftl run night-shift.yaml": f"{SMALL} --set training.steps=2",
@@ -185,12 +186,19 @@ def test_documented_commands_and_python_snippets_run(
                 assert line in output, output
 
 
+def list_readme_examples() -> list[str]:
+    """Return the README's commands that need only the files that it shows."""
+    return [line for line in commands("README.md") if "example" in line]
+
+
 @pytest.mark.slow
-def test_readme_scenario_runs_unchanged_and_learns(docs_folder: Path) -> None:
-    (scenario,) = (block for block in blocks("README.md") if block.language == "yaml")
-    (docs_folder / "example.yaml").write_text(scenario.text)
-    carry_out("p2pftl run example.yaml --executor local --out run")
-    summary = json.loads((docs_folder / "run" / "summary.json").read_text())
+def test_readme_examples_run_unchanged_and_learn(docs_folder: Path) -> None:
+    save_files("README.md", docs_folder)
+    for command in list_readme_examples():
+        carry_out(command)
+    summary = json.loads((docs_folder / "runs/example/summary.json").read_text())
+    assert summary["cloud"]["merges"] > 0
+    assert summary["missed_rounds"].keys() == {"ct-04"}
     auroc, _, _ = summary["headline"]["score"]
     assert auroc > 0.8
 
@@ -202,7 +210,8 @@ def test_all_documented_commands_are_covered_by_tests() -> None:
         if not page.startswith(("docs/results/", "docs/performance")):  # tests of their own
             assert {block.language for block in blocks(page)}.isdisjoint({"sh", "bash"}), page
     tutorials = {line for page in RUN_ELSEWHERE for line in commands(page)}
-    assert {line for line in commands("README.md") if line.startswith("p2pftl")} <= tutorials
+    tested = tutorials | set(list_readme_examples())
+    assert {line for line in commands("README.md") if line.startswith("p2pftl")} <= tested
 
 
 @pytest.mark.parametrize("page", PAGES)
