@@ -52,48 +52,47 @@ nav:
       - concepts/overview.md
       - tutorials/own-images.md
       - tutorials/three-hospitals.md
-  - How to:
-      - Simulate:
+  - Researcher:
+      - Prepare data:
           - how-to/data.md
           - how-to/folders.md
-          - how-to/lidc.md
-          - how-to/radiographs.md
+          - how-to/splits.md
           - how-to/whole-studies.md
           - how-to/columns.md
+          - how-to/lidc.md
+          - how-to/radiographs.md
+      - Simulate:
           - how-to/pretrained.md
           - how-to/segment.md
           - how-to/detect.md
           - how-to/networks.md
-          - how-to/dashboard.md
-          - how-to/resume.md
+          - how-to/attacks.md
+          - how-to/runs.md
           - how-to/cluster.md
       - Use the results:
           - how-to/evaluate.md
-          - how-to/compare-sites.md
+          - how-to/compare.md
           - how-to/joining.md
           - how-to/predict.md
-          - how-to/external-validation.md
-          - how-to/splits.md
-          - how-to/compare.md
-          - how-to/trackers.md
-      - In a hospital:
-          - how-to/node.md
-          - how-to/backup.md
-          - how-to/pacs.md
-          - how-to/daily-operation.md
-          - how-to/pull.md
-          - how-to/experiments.md
-          - how-to/monitor-scanner.md
-          - how-to/match-scanner.md
-          - how-to/rescan.md
-      - Protect:
-          - how-to/privacy.md
-          - how-to/publish.md
-          - how-to/attacks.md
       - Program:
           - how-to/python.md
           - how-to/extend.md
           - how-to/algorithm.md
+  - Hospital engineer:
+      - Set up:
+          - how-to/privacy.md
+          - how-to/node.md
+          - how-to/backup.md
+          - how-to/pacs.md
+      - Operate:
+          - how-to/daily-operation.md
+          - how-to/pull.md
+          - how-to/experiments.md
+          - how-to/publish.md
+  - Physicist:
+      - how-to/monitor-scanner.md
+      - how-to/match-scanner.md
+      - how-to/rescan.md
   - Concepts:
       - concepts/architecture.md
       - concepts/scenarios.md
@@ -104,7 +103,6 @@ nav:
   - Results:
       - results/index.md
       - results/quickstart.md
-      - results/starter.md
       - results/scanner-twins.md
       - results/kernels.md
       - results/radiographs.md

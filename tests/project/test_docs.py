@@ -83,8 +83,8 @@ SHORTENED = {
     "p2pftl run examples/": "--executor local --set rounds=2 --set training.epochs=1",
 }
 NIGHTLY_PAGES = (
-    *("compare", "monitor-scanner", "predict", "privacy", "python", "resume"),
-    *("external-validation", "match-scanner", "rescan", "run-folder", "segment"),
+    *("compare", "monitor-scanner", "predict", "privacy", "python", "runs"),
+    *("evaluate", "match-scanner", "rescan", "run-folder", "segment"),
 )
 BASE = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\n"
 
@@ -170,7 +170,7 @@ def run_tutorial(docs_folder: Path) -> None:
 def test_documented_commands_and_python_snippets_run(
     page: str, docs_folder: Path, examples: None
 ) -> None:
-    if Path(page).stem in ("predict", "external-validation", "rescan") and "how-to" in page:
+    if Path(page).stem in ("predict", "evaluate", "rescan") and "how-to" in page:
         run_tutorial(docs_folder)
     save_files(page, docs_folder)
     output = "".join(carry_out(command) for command in commands(page))

@@ -1,4 +1,4 @@
-"""Evaluate a model file on labelled data (docs/how-to/external-validation.md)."""
+"""Evaluate a model file on labelled data (docs/how-to/evaluate.md)."""
 
 from __future__ import annotations
 

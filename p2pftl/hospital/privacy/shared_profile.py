@@ -1,4 +1,4 @@
-"""Build the summary of a twin's data that other sites see (docs/how-to/compare-sites.md).
+"""Build the summary of a twin's data that other sites see (docs/how-to/joining.md).
 
 Suppressing small counts is not enough, because members may know the exact total. With 100 patients
 and class counts of 60 and 37, the suppressed third class must have 3 patients. The published counts
