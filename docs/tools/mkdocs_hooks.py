@@ -27,7 +27,8 @@ LANGUAGES = {".py": "python", ".yaml": "yaml", ".cff": "yaml", ".toml": "toml", 
 CODE_OR_LINK = re.compile(
     r"^(?P<fence>`{3,})(?P<language>\w*)[^\n]*(?P<code>\n.*?^(?P=fence))$"
     r"|`[^`\n]+`"
-    r"|\]\((?![a-z]+:)(?P<path>[^)\s#]+)(?P<anchor>#[^)\s]*)?\)",
+    r"|\]\((?![a-z]+:)(?P<path>[^)\s#]+)(?P<anchor>#[^)\s]*)?"
+    r'(?P<title> "\w+")?\)',
     re.MULTILINE | re.DOTALL,
 )
 
@@ -88,7 +89,7 @@ def convert_page(path: str, text: str) -> tuple[str, set[str]]:
         if name.startswith("repository/") and not target.startswith(("../", "/")):
             linked.update([target] if (ROOT / target).exists() else [])
         link = posixpath.relpath(name, posixpath.dirname(locate_in_site(path)) or ".")
-        return f"]({link}{match['anchor'] or ''})"
+        return f"]({link}{match['anchor'] or ''}{match['title'] or ''})"
 
     return CODE_OR_LINK.sub(convert, text), linked
 

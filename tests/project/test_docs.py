@@ -507,8 +507,8 @@ def test_each_documented_security_guarantee_links_to_existing_tests() -> None:
     rows = [row for row in page.read_text().splitlines() if re.match(r"\| (?!promise|\*\*)", row)]
     assert len(rows) > 20
     for row in rows:
-        links = re.findall(r"\[([\w ]+)\]\((\.\./tests/[^)]+)\)", row)
+        links = re.findall(r'\((\.\./tests/\S+) "(test_\w+)"\)', row)
         assert links, row
-        for words, file in links:
-            name = "test_" + words.replace(" ", "_")
+        assert len(links) == row.count("../tests/"), row
+        for file, name in links:
             assert f"def {name}(" in (page.parent / file).read_text(), name
