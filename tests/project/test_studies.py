@@ -190,9 +190,7 @@ def test_shortened_experiment_produces_all_result_tables(
         )
         for key, experiment in study.experiments.items()
     }
-    if (
-        name == "privacy"
-    ):  # it is as large as the whole study, with one repetition of the cross-validation
+    if name == "privacy":  # it is as large as the whole study, with one repetition
         _check_privacy_figures(results)
     assert all(table.to_markdown() for table in study.build_tables(results).values())
     pages.save_picture(study.build_panels(results), tmp_path / "picture.png")
