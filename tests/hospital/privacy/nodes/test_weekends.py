@@ -216,7 +216,7 @@ def test_decline_before_any_roster_ends_the_runs_at_no_cost(
         seal_and_start([west], federation)
         for site in sites:
             site.start(federation)
-        check_one_sum(four_sites[1:], payers=four_sites[1:])
+        check_one_sum(four_sites, payers=four_sites[1:])
 
 
 @pytest.mark.parametrize("returns", [True, False], ids=["node returns", "node stays off"])
