@@ -107,6 +107,7 @@ nav:
       - results/kernels.md
       - results/radiographs.md
       - results/detection.md
+      - results/segmentation.md
       - results/universal.md
       - results/two-stage.md
       - results/faults.md

@@ -182,6 +182,8 @@ def test_shortened_experiment_produces_all_result_tables(
         for model in list_hub_models(file.read_text()):
             require_hub_model(model)
         file.write_text(_shorten(file.read_text()))
+    if name == "segmentation":  # `new` writes its scenarios
+        require_hub_model("timm/resnet18.a1_in1k")
     results = dict(study.measure(scenarios, tmp_path, 1)) | {
         key: run_experiment(
             replace(experiment, settings=[*experiment.settings, "seeds=[1]", "tune=null"]),
