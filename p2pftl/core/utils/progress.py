@@ -110,7 +110,7 @@ def track_items(title: str, items: Collection[Item]) -> Iterator[Item]:
 
 @contextmanager
 def label_activities(name: str) -> Iterator[None]:
-    """Prefix progress titles with a twin's name for the duration of a `with` block.
+    """Prefix progress titles with the name of a twin or a baseline during a `with` block.
 
     This affects only the activities that begin in the block.
     """

@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from p2pftl.core.errors import P2pftlError
-from p2pftl.core.events import Event, RoundDone, SinkPolicy
+from p2pftl.core.events import SinkPolicy
 from p2pftl.core.utils.logs import notices
-from p2pftl.core.utils.progress import track_activity
+from p2pftl.core.utils.progress import label_activities, track_activity
 from p2pftl.data.cache import workers
 from p2pftl.experiments.runner.checkpoints import (
     check_resumable,
@@ -43,7 +43,6 @@ from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.results.finished_run import NO_TRANSFER_FOLDER
 from p2pftl.reporting.results.profiles import write_profiles
-from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
 from p2pftl.scenario.actor_modules import list_actor_modules
 from p2pftl.scenario.federation import Federation, build_federation, profile_twins
@@ -342,7 +341,8 @@ class _StageRunner:
         baselines = {}
         for title, one in self._plan_baselines(stage, first):
             view.show_status(f"running the {title}")
-            ended = one.run([_BaselineProgress(view, title, stage.scenario.rounds)])
+            with label_activities(title):
+                ended = one.run([])
             if not ended.ran_to_end:
                 outcome.error = ended.error
                 outcome.notes.append(f"the {title} did not finish")
@@ -413,21 +413,6 @@ def _create_metric_sinks(executor_name: str) -> list[EventSink]:
     from p2pftl.reporting.results.ray_metrics import RayMetrics
 
     return [RayMetrics()]
-
-
-class _BaselineProgress:
-    """An event sink that shows the progress of a baseline in one status line."""
-
-    def __init__(self, view: RunDisplay, title: str, rounds: int) -> None:
-        self.view = view
-        self.title = title
-        self.rounds = rounds
-        self.state = RunState()
-
-    def __call__(self, event: Event) -> None:
-        self.state.apply_event(event)
-        if isinstance(event, RoundDone) and self.state.mean_round:
-            self.view.show_status(f"{self.title}: round {self.state.mean_round} of {self.rounds}")
 
 
 @track_activity("starting the executor")

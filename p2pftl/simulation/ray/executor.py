@@ -206,8 +206,8 @@ class RayExecutor:
             except RayActorError as error:
                 self._restart_actor(number, "reading its studies", error)
                 starting[begin(group)] = group
-            if self._run == 1:  # later starts find the actors running, and take a moment
-                self.notice(f"{len(steps)} of {len(worker_groups)} actors are ready")
+        if self._run == 1:  # later starts find the actors running, and take a moment
+            self.notice("the actors are ready")
         first_steps = [step for group in worker_groups for step in steps[group[0]]]
         self._unfinished = {step.name for step in first_steps if not step.done} - {CLOUD}
         return first_steps

@@ -150,12 +150,12 @@ MOMENTS: list[tuple[str, float, int, tuple[str, ...]]] = [
     ("starting \\d actors?", 0.5, signal.SIGINT, ()),
     ("actors are ready", 0.0, signal.SIGTERM, ()),
     ("round 1/400", 0.0, signal.SIGINT, ()),
-    ("baseline: round", 0.1, signal.SIGTERM, ("--set", "rounds=3")),
+    ("running the local", 0.1, signal.SIGTERM, ("--set", "rounds=3")),
     ("done at", 0.0, signal.SIGINT, ("--set", "rounds=2", "--set", "local_baseline=false")),
     ("digest", 0.0, signal.SIGTERM, ("--set", "rounds=2", "--set", "local_baseline=false")),
     ("start", 0.3, signal.SIGINT, ("--executor", "local")),
     ("round 1/400", 0.0, signal.SIGHUP, ("--executor", "local")),
-    ("baseline: round", 0.0, signal.SIGINT, ("--executor", "local", "--set", "rounds=3")),
+    ("running the local", 0.0, signal.SIGINT, ("--executor", "local", "--set", "rounds=3")),
 ]
 
 
