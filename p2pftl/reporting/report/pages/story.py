@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from p2pftl.reporting.report.narrative import describe_attacks, describe_incident
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count, format_sentence
+from p2pftl.reporting.results.suspicion import abbreviate_names
 
 MAX_TOLD_INCIDENTS = 4
 
@@ -23,6 +24,8 @@ def tell_story(run: RunRecord) -> list[str]:
     effects = [*_list_quarantines(run)][:MAX_TOLD_INCIDENTS] + run.state.list_scripted_effects()
     if run.state.attackers:
         story.append(describe_attacks(run.state))
+        if caught := abbreviate_names(run.state.suspicion.suspects & run.state.attackers.keys()):
+            effects.append(f"suspected attackers: {caught}")
         effects += _list_caught_records(run)
     return [*story, *map(format_sentence, effects)]
 
