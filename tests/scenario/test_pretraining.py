@@ -104,7 +104,10 @@ def test_local_pretrained_model_loads_without_hub_download(
         ({"model": {"use": "someone/tiny", "depth": 3}}, codes.UNKNOWN_KEY),
         ({"model": {"use": "someone/tiny", "windows": ["lung"] * 3}}, codes.CONFLICTING_SETTINGS),
         ({"transfer": {"use": "last_blocks", "blocks": 9}}, codes.OUT_OF_RANGE),
-        ({"task": "segmentation", "data": "synthetic_volumes"}, codes.CONFLICTING_SETTINGS),
+        (
+            {"task": {"use": "segmentation", "dimensions": 3}, "data": "synthetic_volumes"},
+            codes.CONFLICTING_SETTINGS,
+        ),
     ],
 )
 def test_invalid_pretrained_model_settings_are_rejected(

@@ -261,7 +261,7 @@ def test_predict_command_writes_csv_and_overwrites_only_with_force(
 ) -> None:
     model, table = run.path / "models/best/ct-01.safetensors", tmp_path / "answers.csv"
     arguments = ["predict", str(model), str(pictures), "--out", str(table)]
-    check, note, result = CliRunner().invoke(app, arguments).output.splitlines()
+    check, result, note = CliRunner().invoke(app, arguments).output.splitlines()
     assert "could not check" in note
     assert "3 probe images" in check
     assert result == f"table {table} (24 lines)"

@@ -9,6 +9,7 @@ from matplotlib.text import Text
 
 # how the name of a drawing on a page begins -> the name of its figure
 OTHER_NAMES = {
+    "Replay of the network": "topology",
     "test accuracy of each twin": "accuracy_by_twin",
     "Test accuracy: seeds": "accuracy_by_variant",
     "Mean test accuracy against bytes": "accuracy_by_bytes",
