@@ -211,13 +211,9 @@ def test_starter_for_masks_measures_only_the_training_groups(tmp_path, monkeypat
     for name in names:
         write_file(Path(name.replace("/images/", "/masks/")), MASK)
     measured = []
-    measure = Volumes.measure_cases
+    measure = Volumes.measure_sample
     monkeypatch.setattr(
-        Volumes,
-        "measure_cases",
-        lambda self, choose: measure(
-            self, lambda cases: measured.extend(choose(cases)) or measured
-        ),
+        Volumes, "measure_sample", lambda self, one: measured.append(one) or measure(self, one)
     )
     read_starter_pattern(root)
     scenario = load_scenario(tmp_path / "s.yaml")
@@ -225,7 +221,7 @@ def test_starter_for_masks_measures_only_the_training_groups(tmp_path, monkeypat
     twins = dict.fromkeys(scenario.topology.build(scenario.seed).names)
     shards = divide_among_twins(scenario, source.list_samples({}, 0), twins).values()
     training = {sample.file for shard in shards for sample in shard.train}
-    assert set() < {str(case.image) for case in measured} <= training
+    assert set() < {sample.file for sample in measured} <= training
     tested = {names[sample.file] for shard in shards for sample in shard.test}
     assert tested.isdisjoint(map(names.get, training))
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, ClassVar, cast
@@ -343,28 +342,16 @@ class Volumes(VolumeSource, NameGroupedSource):
             unit="grey" if self.pictures else "HU",
         )
 
-    def measure_cases(
-        self, choose: Callable[[Sequence[Case]], Iterable[Case]]
-    ) -> list[CaseFingerprint]:
-        """Measure the cases that `choose` selects, without reading the others.
-
-        Faulty cases are skipped, and are reported when the data are listed.
+    def measure_sample(self, sample: Sample) -> CaseFingerprint:
+        """Measure a listed case on its original voxels.
 
         Raises:
-            DataError: E3xx if the cases or the structures cannot be listed
+            DataError: E3xx if its files can no longer be read
         """
-        finder = self._make_reader(VolumeFinder) if self.pictures else self._make_finder()
-        find_files = find_picture_files if self.pictures else find_case_files
-        listing = self._list_cases(finder.notes)
-        decoder = self._make_decoder(listing)
-        measured = []
-        for case in choose(listing.cases):
-            with suppress(DataError):
-                if files := find_files(case, finder):
-                    voxels, volume = read_volume(files)
-                    regions = decoder.read_masks(files, volume.geometry).regions
-                    measured.append(measure_case(voxels, volume, regions))
-        return measured
+        case = cast("_CaseSample", sample)
+        voxels, volume = read_volume(case.files)
+        regions = case.decoder.read_masks(case.files, volume.geometry).regions
+        return measure_case(voxels, volume, regions)
 
     def _make_decoder(self, listing: CaseList) -> CaseDecoder:
         patterns = self._choose_patterns(listing)

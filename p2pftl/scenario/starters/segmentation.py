@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from statistics import median
@@ -21,20 +21,12 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.intervals import Floats
 from p2pftl.core.utils.progress import track_items
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Catalogue, Sample
-from p2pftl.data.findings import WarningCollector
-from p2pftl.data.holdout.shards import split_into_shards
-from p2pftl.data.manifest import ManifestRow
-from p2pftl.data.patients import pseudonymize_keys
-from p2pftl.data.sources import name_groups
-from p2pftl.data.sources.conflicts import keep_one_split_per_patient
-from p2pftl.data.sources.listing import ListedItem, Listing
-from p2pftl.data.sources.table_patients import unify_sample_patients
+from p2pftl.data.cohort import Sample
 from p2pftl.data.sources.volumes import GREY_WINDOW, Volumes
-from p2pftl.data.volumes.cases import Case
 from p2pftl.data.volumes.fingerprint import CaseFingerprint, StructureFingerprint
 from p2pftl.data.volumes.scales import HU, NO_AIR, SHIFTED
 from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.shards import divide_among_twins, list_scenario_samples
 from p2pftl.scenario.starters.recognised_data import sample_evenly
 
 SAMPLED_VOLUMES = 12
@@ -72,7 +64,7 @@ class Choice(NamedTuple):
 def derive_settings(scenario: Scenario) -> dict[str, Choice]:
     """Return the settings that suit a scenario's masks, by the last part of their keys.
 
-    The result is empty if no sampled training case is readable and has a structure.
+    The result is empty if no sampled training case has a structure.
 
     Raises:
         DataError: E3xx if the cases cannot be listed
@@ -80,14 +72,10 @@ def derive_settings(scenario: Scenario) -> dict[str, Choice]:
     source = scenario.data.source
     assert isinstance(source, Volumes)
     twins = scenario.topology.build(scenario.seed).names
-    training: list[Case] = []
-
-    def choose_cases(cases: Sequence[Case]) -> Iterable[Case]:
-        training.extend(_list_training_cases(scenario, twins, cases))
-        count = SAMPLED_PICTURES if source.pictures else SAMPLED_VOLUMES
-        return track_items("measuring masks", sample_evenly(training, count))
-
-    rules = _Rules(source, source.measure_cases(choose_cases))
+    training = _list_training_samples(scenario, twins)
+    sampled = sample_evenly(training, SAMPLED_PICTURES if source.pictures else SAMPLED_VOLUMES)
+    cases = [source.measure_sample(one) for one in track_items("measuring masks", sampled)]
+    rules = _Rules(source, cases)
     if not rules.structures:
         return {}
     return {
@@ -101,43 +89,18 @@ def derive_settings(scenario: Scenario) -> dict[str, Choice]:
     }
 
 
-def _list_training_cases(
-    scenario: Scenario, twins: Sequence[str], cases: Sequence[Case]
-) -> list[Case]:
-    """Split the cases as the run does if all are readable, and return the training cases."""
-    samples = unify_sample_patients(
-        [
-            Sample("", index, 0, case.patient or case.where, split=case.split, site=case.site)
-            for index, case in enumerate(cases)
-        ]
-    )
-    if pattern := name_groups.read_group_pattern(scenario.data.source):
-        samples = _group_cases(cases, pattern)
-    catalogue = Catalogue(tuple(samples), ("",), synthetic=False, unit="HU")
-    data = scenario.data
-    settings = data.split, data.test, data.validation, scenario.data_seed, data.left_out_sites
+def _list_training_samples(scenario: Scenario, twins: Sequence[str]) -> list[Sample]:
+    """Return the samples that the run will train on.
+
+    This decodes all cases, because faulty cases and near copies affect the split.
+    """
+    scanners = {name: scenario.build_scanner(name) for name in twins}
+    catalogue = list_scenario_samples(scenario, scanners)
     try:
-        shards = split_into_shards(catalogue, twins, *settings)
+        shards = divide_among_twins(scenario, catalogue, scanners)
     except DataError:  # the plan will explain why the patients cannot be split
-        return [case for case in cases if case.split != "test"]
-    return [cases[sample.index] for shard in shards.values() for sample in shard.train]
-
-
-def _group_cases(cases: Sequence[Case], pattern: name_groups.GroupPattern) -> list[Sample]:
-    """Return the samples that a run makes of cases with groups in their names."""
-    items = []
-    for index, case in enumerate(cases):
-        row = ManifestRow(case.where, case.image, "", split=case.split, site=case.site)
-        items.append(ListedItem(case.image, index, case.where, (), None, case.patient, (), row))
-    listing = Listing(items, WarningCollector(), "images", "data")
-    name_groups.group_by_names(listing, pattern)
-    name_groups.discard_leaking_split(listing)
-    items = keep_one_split_per_patient(items, listing.notes, listing.unit)
-    keys = pseudonymize_keys([item.patient for item in items])
-    return [
-        Sample("", item.index, 0, key, split=item.row.split, site=item.row.site)
-        for item, key in zip(items, keys, strict=True)
-    ]
+        return [sample for sample in catalogue.samples if sample.split != "test"]
+    return [sample for name in twins for sample in shards[name].train]
 
 
 @dataclass(frozen=True)

@@ -110,10 +110,15 @@ def test_only_structures_without_a_typical_size_or_side_are_mirrored(
     assert (scenario.task.rotation == 180) == is_mirrored
 
 
-def test_test_patients_do_not_affect_the_settings(tmp_path: Path) -> None:
+@pytest.mark.parametrize("faulty", [0, 1, 3])
+def test_test_patients_do_not_affect_the_settings(tmp_path: Path, faulty: int) -> None:
     # Without patient IDs, these similar volumes would be merged as near copies.
-    lines = [f"images/{k}.nii,masks/{k}.nii,patient-{k}" for k in range(CASES)]
+    lines = [f"images/{k}.nii,masks/{k}.nii,patient-{k}" for k in range(CASES + faulty)]
     (tmp_path / "data").mkdir()
+    for number in range(CASES, CASES + faulty):
+        write_case(tmp_path, number)
+        image = tmp_path / f"data/images/{number}.nii"
+        image.write_bytes(image.read_bytes()[:1000])
     (tmp_path / "data/cases.csv").write_text("\n".join(["image,mask,patient", *lines]))
     scenario = make_starter(tmp_path)
     catalogue = scenario.data.source.list_samples({}, 0)
