@@ -96,8 +96,8 @@ def main() -> None:
         }
         for case in chosen.cases:
             runs: dict[str, list[dict[str, float]]] = {side: [] for side in installed}
-            for turn in range(chosen.repeat):
-                for side in sorted(installed, reverse=turn % 2 == 0):
+            for repetition in range(chosen.repeat):
+                for side in sorted(installed, reverse=repetition % 2 == 0):
                     runs[side].append(time_cold_run(case, *installed[side]))
                     print(case, side, runs[side][-1], file=sys.stderr, flush=True)
             rows.append({"bench": "cold_start", "case": case, **runs})

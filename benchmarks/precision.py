@@ -92,7 +92,7 @@ def batch() -> tuple[Tensor, Tensor]:
     )
 
 
-def speed(backbone: Backbone, turns: int) -> list[dict[str, Any]]:
+def speed(backbone: Backbone, repetitions: int) -> list[dict[str, Any]]:
     """One row per way: milliseconds per image, and how many times the floor's."""
     ways = {
         "floor": floor(backbone),
@@ -100,12 +100,12 @@ def speed(backbone: Backbone, turns: int) -> list[dict[str, Any]]:
         "bf16": ours(backbone, "bf16"),
     }
     best = {(name, part): float("inf") for name in ways for part in (0, 1)}
-    for turn in range(turns + 1):
+    for repetition in range(repetitions + 1):
         for name, way in ways.items():
             for part in (0, 1):
                 started = time.perf_counter()
                 way[part]()
-                if turn:
+                if repetition:
                     best[name, part] = min(best[name, part], time.perf_counter() - started)
     auto = resolve_compute(ComputeSettings("auto", "cpu"), backbone).precision
     rows = []

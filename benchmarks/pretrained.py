@@ -149,7 +149,7 @@ def draw_cohorts(images: int) -> Iterator[Cohort]:
         yield Cohort(pixels, np.arange(images) % len(CLASSES), "grey")
 
 
-def take_turns(ours: Way, loops: Mapping[str, Way], images: int, turns: int) -> Row:
+def measure_alternately(ours: Way, loops: Mapping[str, Way], images: int, repetitions: int) -> Row:
     """Time p2pftl and the loop that is fastest in a first repeat, which is not counted."""
 
     def time_way(way: Way, cohort: Cohort) -> float:
@@ -163,7 +163,7 @@ def take_turns(ours: Way, loops: Mapping[str, Way], images: int, turns: int) -> 
     best = min(loops, key=lambda name: time_way(loops[name], first))
     pairs = [
         (time_way(ours, cohort), time_way(loops[best], cohort))
-        for cohort in itertools.islice(cohorts, turns)
+        for cohort in itertools.islice(cohorts, repetitions)
     ]
     print(f"the fastest loop: {best}")
     return {
@@ -174,7 +174,7 @@ def take_turns(ours: Way, loops: Mapping[str, Way], images: int, turns: int) -> 
     }
 
 
-def measure_features(model: str, folder: Path, turns: int, images: int = 32) -> Row:
+def measure_features(model: str, folder: Path, repetitions: int, images: int = 32) -> Row:
     """Score a head on new images, whose features are computed and written to the disk."""
     give = prepare_twin(model, Head(), images, folder)
 
@@ -186,12 +186,14 @@ def measure_features(model: str, folder: Path, turns: int, images: int = 32) -> 
         f"batch {batch}, {name}": build_plain_features(model, order, batch)
         for batch, (name, order) in itertools.product((4, 32), ORDERS.items())
     }
-    row = take_turns(score, loops, images, turns)
-    assert len([*folder.glob("features/*/*.safetensors")]) > turns
+    row = measure_alternately(score, loops, images, repetitions)
+    assert len([*folder.glob("features/*/*.safetensors")]) > repetitions
     return {"case": "features / plain loop, s", **row}
 
 
-def measure_lora(model: str, folder: Path, turns: int, images: int = 16, batch: int = 8) -> Row:
+def measure_lora(
+    model: str, folder: Path, repetitions: int, images: int = 16, batch: int = 8
+) -> Row:
     """Train LoRA in the default layers for one round."""
     give = prepare_twin(model, Lora(rank=RANK), batch, folder)
 
@@ -204,7 +206,10 @@ def measure_lora(model: str, folder: Path, turns: int, images: int = 16, batch: 
     paths = (name.removeprefix("backbone.") for name in names if ".lora_A." in name)
     layers = [path.partition(".lora_A.")[0] for path in paths]
     loops = {name: build_plain_lora(model, order, batch, layers) for name, order in ORDERS.items()}
-    return {"case": "LoRA / plain loop, s", **take_turns(train, loops, images, turns)}
+    return {
+        "case": "LoRA / plain loop, s",
+        **measure_alternately(train, loops, images, repetitions),
+    }
 
 
 def write_images(folder: Path, images: int) -> None:

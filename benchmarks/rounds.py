@@ -70,13 +70,13 @@ def measure_model(
     archive = folder / "noise.npz"
     write_noise(archive, work)
     entrants = list(contenders(work, archive, folder, precisions, layouts, floors))
-    for turn in range(repeat):
+    for repetition in range(repeat):
         for one in entrants:
             one.runs.append(one.run())
             took = middle(one.runs[-1].round_s)
             say(
-                f"{work.model} N={work.twins} {turn + 1}/{repeat}  {one.who}, {one.precision}:"
-                f" {took:.3f} s a round"
+                f"{work.model} N={work.twins} {repetition + 1}/{repeat}  {one.who},"
+                f" {one.precision}: {took:.3f} s a round"
             )
     if memory:
         for one in entrants:

@@ -15,10 +15,12 @@ from benchmarks import measure
 from benchmarks.workload import MODELS, Workload, scenario, write_noise
 
 
-def measure_turn(work: Workload, folder: Path, workers: int, turn: int) -> tuple[float, ...]:
+def measure_repetition(
+    work: Workload, folder: Path, workers: int, repetition: int
+) -> tuple[float, ...]:
     """Run both, in an order that alternates; return the plain round in s, and the two ratios."""
     runs = {}
-    for is_secure in (False, True)[:: -1 if turn % 2 else 1]:
+    for is_secure in (False, True)[:: -1 if repetition % 2 else 1]:
         keys: dict[str, Any] = {"method": "gossip_exact"}
         keys["secure_aggregation"] = {} if is_secure else None
         values = scenario(work, folder / "noise.npz", **keys)
@@ -36,12 +38,14 @@ def main() -> None:
     work = Workload(options.model, options.twins, options.rounds)
     with TemporaryDirectory() as name:
         write_noise(Path(name, "noise.npz"), work)
-        turns = [measure_turn(work, Path(name), options.workers, k) for k in range(options.repeat)]
+        repetitions = [
+            measure_repetition(work, Path(name), options.workers, k) for k in range(options.repeat)
+        ]
     print(
         f"| {work.twins} twins, {MODELS[work.model]} | median | least | most |\n|---|---|---|---|"
     )
     titles = "plain round, s", "secure round / plain round", "secure bytes / plain bytes"
-    for title, values in zip(titles, zip(*turns, strict=True), strict=True):
+    for title, values in zip(titles, zip(*repetitions, strict=True), strict=True):
         print(f"| {title} | {median(values):.2f} | {min(values):.2f} | {max(values):.2f} |")
 
 

@@ -96,7 +96,7 @@ def measure_peers(
     floors: list[measure.Measured] = []
     ours: list[measure.Measured] = []
     packed: list[measure.Measured] = []
-    for turn in range(repeat):
+    for repetition in range(repeat):
         floors.append(measure.floor(work, archive, "fp32-cl"))
         for name, python in pythons.items():
             peer_runs[name].append(run_peer(name, python, work, archive))
@@ -107,7 +107,10 @@ def measure_peers(
         seconds["p2pftl"] = ours[-1].round_s
         seconds["packed in 2"] = packed[-1].round_s
         medians = ", ".join(f"{name} {middle(values):.2f}" for name, values in seconds.items())
-        print(f"{work.model} N={work.twins} {turn + 1}/{repeat}  s a round: {medians}", flush=True)
+        print(
+            f"{work.model} N={work.twins} {repetition + 1}/{repeat}  s a round: {medians}",
+            flush=True,
+        )
     rows = []
     for name, runs in peer_runs.items():
         told = _told(runs[0])

@@ -92,7 +92,7 @@ def test_benchmark_table_shows_date_of_its_own_measurement() -> None:
 
 
 @pytest.mark.parametrize("key", ["x_floor", "p2pftl_faster", "packed_faster"])
-def test_peer_ratios_have_an_interval_over_turns(key: str) -> None:
+def test_peer_ratios_have_an_interval_over_repetitions(key: str) -> None:
     row = {"bench": "peers", "peer": "a", "version": "1", "how": "", "model": "M1", "twins": 8}
     # The binary logarithms have mean 1 and deviation 1: the limits are 2^(1 +- 2.447 / sqrt(7)).
     ratios = [1.0, 1.0, 1.0, 2.0, 4.0, 4.0, 4.0]
@@ -231,7 +231,7 @@ def test_precision_benchmark_compares_fp32_bf16_and_baseline() -> None:
 def test_pretrained_backbone_benchmark_reports_ratio_to_plain_loop(tmp_path: Path) -> None:
     require_hub_model(model := pretrained.MODELS[0])
     for measure in (pretrained.measure_features, pretrained.measure_lora):
-        row = measure(model, tmp_path, turns=1, images=2)  # asserts that the work was done
+        row = measure(model, tmp_path, repetitions=1, images=2)  # asserts that the work was done
         assert row["ratio"] == [row["measured"][0] / row["reference"][0]]
 
 
