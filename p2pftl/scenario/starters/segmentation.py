@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from statistics import median
 from typing import Any, NamedTuple
@@ -29,7 +29,8 @@ from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.shards import divide_among_twins, list_scenario_samples
 from p2pftl.scenario.starters.recognised_data import sample_evenly
 
-SAMPLED_VOLUMES = 12
+LISTING_SPACING = (50.0, 50.0, 50.0)  # the split needs no resampled images, so they are tiny
+SAMPLED_VOLUMES = 50
 SAMPLED_PICTURES = 200
 WINDOW_MARGIN = 0.1  # of the range of typical values, on each side
 MIN_CT_WINDOW = 200  # HU; a narrower window shows mostly noise
@@ -72,7 +73,8 @@ def derive_settings(scenario: Scenario) -> dict[str, Choice]:
     source = scenario.data.source
     assert isinstance(source, Volumes)
     twins = scenario.topology.build(scenario.seed).names
-    training = _list_training_samples(scenario, twins)
+    coarse_data = replace(scenario.data, source=replace(source, spacing=LISTING_SPACING))
+    training = _list_training_samples(replace(scenario, data=coarse_data), twins)
     sampled = sample_evenly(training, SAMPLED_PICTURES if source.pictures else SAMPLED_VOLUMES)
     cases = [source.measure_sample(one) for one in track_items("measuring masks", sampled)]
     rules = _Rules(source, cases)
