@@ -126,7 +126,6 @@ def test_documented_benchmark_commands_fill_all_performance_tables(tmp_path: Pat
         "benchmarks.rounds": "--twins 4 --rounds 3 --repeat 1",
         "benchmarks.peers": "--points M1:4 --rounds 3 --repeat 1",
         "benchmarks.cold_start": "--repeat 1",
-        "benchmarks.scale": "--twins 4 --rounds 3",
         "benchmarks.table": "page.md",
     }
     markers = re.findall(r"<!-- /?bench.*-->", table.PAGE.read_text())
@@ -139,7 +138,7 @@ def test_documented_benchmark_commands_fill_all_performance_tables(tmp_path: Pat
         command = [sys.executable, "-m", module, *arguments, *options[module].split()]
         subprocess.run(command, cwd=tmp_path, env=environ, check=True)
     assert table.NOTHING not in page.read_text()
-    for row in ("| p2pftl, packed in 2 | M1 | 4 |", "| flower |", "| nvflare |", "| frozen | 4 |"):
+    for row in ("| p2pftl, one actor per twin | R18 | 4 |", "| flower |", "| nvflare |"):
         assert row in page.read_text()
 
 
