@@ -41,6 +41,8 @@ MIN_STRUCTURE_WIDTH = 4  # voxels
 MIN_COARSENING = 1.25  # a smaller factor blurs the image, and saves little time
 CONTEXT_PIXELS = 2  # how far the network sees across the slices
 MAX_CONTEXT = 3
+THICK_SLICE_RATIO = 3  # of a voxel's sides; nnU-Net calls such data anisotropic
+THICK_SLICES_PER_PATCH = 8
 MIN_PATCH = 48
 MAX_PATCH = 96
 RARE_SHARE = 0.02  # of a patch's voxels
@@ -83,8 +85,7 @@ def derive_settings(scenario: Scenario) -> dict[str, Choice]:
     return {
         "window": rules.window,
         "spacing": rules.spacing,
-        "patch": rules.patch,
-        "context": rules.choose_context(),
+        **rules.choose_network_input(),
         "balance": rules.choose_balance(),
         **rules.choose_augmentation(),
         **rules.choose_length(max(1, len(training) // len(twins))),
@@ -194,7 +195,32 @@ class _Rules:
     def has_single_slices(self) -> bool:
         return median(len(case.profiles[0]) for case in self.cases) == 1
 
-    def choose_context(self) -> Choice:
+    def choose_network_input(self) -> dict[str, Choice]:
+        """Choose between axial slices for the pretrained encoder and blocks for a 3D U-Net.
+
+        In equal CPU time, slices give the higher Dice even on small 3D crops. The exception is
+        thick coronal or sagittal slices, whose axial sections show little.
+        """
+        spacing = np.array(self.spacing.value)
+        is_thick = spacing >= THICK_SLICE_RATIO * np.median(spacing)
+        if self.has_single_slices or not is_thick[1:].any():
+            return {
+                "dimensions": Choice(2, "the slices suit the encoder, and train faster than 3D"),
+                "context": self._choose_context(),
+                "patch": self.patch,
+            }
+        plane = "coronal" if is_thick[1] else "sagittal"
+        shape = (self.extent / spacing).round()
+        sides = np.where(is_thick, THICK_SLICES_PER_PATCH, shape.clip(1, MIN_PATCH))
+        return {
+            "dimensions": Choice(3, f"the slices are thick and {plane}, but 2D needs axial ones"),
+            "patch": Choice(
+                [8 * math.ceil(side / 8) for side in sides],
+                f"a typical volume has {shape[0]:.0f} x {shape[1]:.0f} x {shape[2]:.0f} voxels",
+            ),
+        }
+
+    def _choose_context(self) -> Choice:
         between, *within = self.spacing.value
         if self.has_single_slices:
             return Choice(0, "2D: the images are single slices")

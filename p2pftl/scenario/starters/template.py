@@ -89,6 +89,10 @@ _NO_MASKS_NOTE = (
     "no training mask could be measured, so window, spacing and patch are defaults: run this"
     " command again when the data are complete"
 )
+_ENCODER = (
+    "model: timm/resnet18.a1_in1k    # the U-Net's encoder, pretrained on ImageNet;"
+    " downloaded once, 47 MB\n"
+)
 _VOLUME_SIZE = "  size: 128    # slices are not enlarged; the head gets their mean and maximum\n"
 _WINDOWS = "  windows: [lung, soft_tissue, bone]    # CT windows as the three colour channels\n"
 _DETECTION_SOURCES = ("coco_boxes", "dicom_boxes")
@@ -188,15 +192,16 @@ def write_starter_scenario(
         _check_is_free(table, force)
         _write_text(table, _render_table(found), mode=0o600)  # its paths can name patients
     _write_text(path, text)
-    masks_note = _fit_to_masks(path, found, table, sites) if found.use == "volumes" else ""
+    derived = _fit_to_masks(path, found, table, sites) if found.use == "volumes" else {}
     # Collect the advice that the command prints.
+    masks_note = _NO_MASKS_NOTE if found.use == "volumes" and not derived else ""
     note = _warn_of_unknown_patients(found)
     note = "; ".join(filter(None, (sites.note, note, found.note, masks_note)))
     twins = f"; {len(sites.training_twins)} twins, by {sites.kind}" if sites.twins else ""
     missing = list_missing_packages("pretrained")
     if found.use == "volumes":
         missing += list_missing_packages("segmentation")
-    install = format_install_command(*missing) if missing else ""
+    install = format_install_command(*missing) if missing and not _is_3d(derived) else ""
     todo = _find_todo(found, table)
     written = table if found.table else None
     return StarterScenario(
@@ -213,15 +218,15 @@ def write_starter_scenario(
     )
 
 
-def _fit_to_masks(path: Path, data: RecognisedData, table: Path, sites: SiteTwins) -> str:
-    """Rewrite a segmentation starter with settings from its masks, and return a note or ""."""
+def _fit_to_masks(
+    path: Path, data: RecognisedData, table: Path, sites: SiteTwins
+) -> dict[str, Choice]:
+    """Rewrite a segmentation starter with settings from its masks, and return them."""
     derived = {}
     with suppress(DataError, ScenarioError):  # the plan explains what the data still lack
         derived = derive_settings(load_scenario(path))
-    if not derived:
-        return _NO_MASKS_NOTE
     _write_text(path, _render_scenario(path, data, table, sites, derived))
-    return ""
+    return derived
 
 
 def _warn_of_unknown_patients(data: RecognisedData) -> str:
@@ -327,12 +332,18 @@ def _render_segmentation(derived: Mapping[str, Choice], rounds: int) -> str:
     lines = {
         key: _render_key(key, _quote(one.value), one.reason) + "\n" for key, one in derived.items()
     }
-    task_keys = ("context", "patch", "patches", "balance", "rotation", "zoom")
+    task_keys = ("dimensions", "context", "patch", "patches", "balance", "rotation", "zoom")
     return Template(_read_template("starter_segmentation.yaml").rstrip()).substitute(
+        model="" if _is_3d(derived) else _ENCODER,
         task="".join(lines.get(key, "") for key in task_keys),
         training="".join(lines.get(key, "") for key in ("batch", "steps", "flip")),
         every=math.ceil(0.75 * rounds),  # one earlier test shows whether the score still rises
     )
+
+
+def _is_3d(derived: Mapping[str, Choice]) -> bool:
+    """Return whether the starter has the compact 3D U-Net instead of a pretrained model."""
+    return "dimensions" in derived and derived["dimensions"].value == 3
 
 
 def _render_entries(entries: dict[str, object], indent: str) -> list[str]:

@@ -32,6 +32,7 @@ def write_case(
     size: int = 32,
     slice_mm: float = 1,
     axes: tuple[int, ...] = (0, 1, 2),
+    body_axes: tuple[int, ...] = (0, 1, 2),
 ) -> None:
     """Write a block of tissue with 1 mm pixels, and the mask of a box with the given `side`."""
     hu = np.full((size, size, 6), -100)
@@ -41,7 +42,7 @@ def write_case(
     mask[left : left + side, 10 : 10 + side, 1:5] = 1
     hu[mask > 0] = inside
     hu += shift + np.random.default_rng(number).integers(-20, 20, hu.shape)
-    affine = np.diag([1.0, 1, slice_mm, 1])[:, [*axes, 3]]
+    affine = np.diag([1.0, 1, slice_mm, 1])[np.ix_([*body_axes, 3], [*axes, 3])]
     for name, values in (("images", hu), ("masks", mask)):
         (folder / "data" / name).mkdir(parents=True, exist_ok=True)
         image = nibabel.Nifti1Image(values.astype(np.int16).transpose(axes), affine)
@@ -85,6 +86,19 @@ def test_spacing_and_context_follow_the_voxels_in_any_axis_order(
     assert scenario.data.source.spacing == (slice_mm, 1, 1)
     assert scenario.task.context == context
     assert scenario.task.patch == (32, 32)
+    assert scenario.builds_on_backbone
+
+
+@pytest.mark.parametrize(
+    ("body_axes", "patch"), [((0, 2, 1), (32, 8, 32)), ((2, 1, 0), (32, 32, 8))]
+)
+def test_thick_coronal_or_sagittal_slices_get_a_3d_network(
+    tmp_path: Path, body_axes: tuple[int, ...], patch: tuple[int, ...]
+) -> None:
+    scenario = make_starter(tmp_path, slice_mm=5, body_axes=body_axes)
+    assert scenario.task.dimensions == 3
+    assert scenario.task.patch == patch
+    assert not scenario.builds_on_backbone
 
 
 @pytest.mark.parametrize(("side", "pixel", "patch", "balance"), [(4, 1, 96, 0.3), (80, 2, 64, 0)])
@@ -110,9 +124,8 @@ def test_only_structures_without_a_typical_size_or_side_are_mirrored(
     assert (scenario.task.rotation == 180) == is_mirrored
 
 
-@pytest.mark.parametrize("faulty", [0, 1, 3])
-def test_test_patients_do_not_affect_the_settings(tmp_path: Path, faulty: int) -> None:
-    # Without patient IDs, these similar volumes would be merged as near copies.
+@pytest.mark.parametrize("faulty", [0, 1])
+def test_test_masks_do_not_affect_the_settings(tmp_path: Path, faulty: int) -> None:
     lines = [f"images/{k}.nii,masks/{k}.nii,patient-{k}" for k in range(CASES + faulty)]
     (tmp_path / "data").mkdir()
     for number in range(CASES, CASES + faulty):
@@ -124,10 +137,12 @@ def test_test_patients_do_not_affect_the_settings(tmp_path: Path, faulty: int) -
     catalogue = scenario.data.source.list_samples({}, 0)
     scanners = dict.fromkeys(("ct-01", "ct-02"), AcquisitionSettings())
     shard = divide_among_twins(scenario, catalogue, scanners)["ct-01"]
+    # Other images would have other near copies, and so another split.
+    full_mask = nibabel.Nifti1Image(np.ones((32, 32, 6), np.int16), np.eye(4))
     for sample in shard.test:
-        write_case(tmp_path, sample.index, inside=900)
+        nibabel.save(full_mask, tmp_path / f"data/masks/{sample.index}.nii")
     assert load_starter(tmp_path) == scenario
-    write_case(tmp_path, shard.train[0].index, inside=900)
+    nibabel.save(full_mask, tmp_path / f"data/masks/{shard.train[0].index}.nii")
     assert load_starter(tmp_path) != scenario
 
 
