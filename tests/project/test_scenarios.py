@@ -119,8 +119,14 @@ def test_quickstart_twins_learn_from_more_sites_until_absent_twin_catches_up(
     assert 'class="status bad"' not in ran.page
     state = load_run(ran.folder).history.last_state
     records = state.records
-    assert state.influence.site_counts.pop("ct-05") == [1, 6]
-    assert all(counts in ([2, 5, 6], [3, 5, 6]) for counts in state.influence.site_counts.values())
+    assert state.influence.site_counts == {
+        "ct-01": [2, 5, 6],
+        "ct-02": [3, 5, 6],
+        "ct-03": [3, 5, 6],
+        "ct-04": [3, 6],  # farthest from the slow link, whose records arrive in its last round
+        "ct-05": [1, 6],
+        "ct-06": [2, 5, 6],
+    }
     assert len({event.head for event in records.last.values()}) == 1
 
 
