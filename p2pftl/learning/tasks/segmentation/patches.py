@@ -55,6 +55,7 @@ def sample_patches(
         rotation, zoom: largest angle in degrees, and largest scale factor, within the slices
     """
     box = (1,) * (3 - len(window)) + window
+    aspect = cohort.spacing_mm[2] / cohort.spacing_mm[1]
     images = []
     masks = []
     for row in rows:
@@ -63,7 +64,7 @@ def sample_patches(
         for _ in range(count):
             corner = _draw_corner(cohort, row, box, focus, generator)
             if rotation or zoom > 1:
-                matrix = _draw_transform(rotation, zoom, generator)
+                matrix = _draw_transform(rotation, zoom, aspect, generator)
                 image = _extract_transformed(volume, corner, box, matrix, order=1, context=context)
                 image = image.reshape(-1, *window)
                 target = _extract_transformed(mask, corner, box, matrix, order=0)
@@ -120,13 +121,19 @@ def extract_subvolume(
     return np.pad(part, missing, mode="edge") if any(after for _, after in missing) else part
 
 
-def _draw_transform(rotation: float, zoom: float, generator: np.random.Generator) -> Floats:
-    """Return the matrix [2, 2] of a random rotation and scaling."""
+def _draw_transform(
+    rotation: float, zoom: float, aspect: float, generator: np.random.Generator
+) -> Floats:
+    """Return the matrix [2, 2] of a random rotation and scaling.
+
+    Args:
+        aspect: the width of a pixel divided by its height
+    """
     angle = math.radians(generator.uniform(-rotation, rotation))
     scale = math.pow(zoom, generator.uniform(-1, 1))
     cosine = scale * math.cos(angle)
     sine = scale * math.sin(angle)
-    return np.array([[cosine, -sine], [sine, cosine]])
+    return np.array([[cosine, -sine * aspect], [sine / aspect, cosine]])
 
 
 def _extract_transformed(

@@ -5,6 +5,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.tasks.interfaces import Batch
 from p2pftl.learning.tasks.segmentation.patches import extract_input_patch, sample_patches
 from p2pftl.learning.tasks.segmentation.sliding_window import segment_volumes
@@ -38,6 +39,16 @@ def test_rotated_and_zoomed_patches_keep_their_masks_aligned(
     plain = sample(1, 0, 1).inputs[0]
     assert not torch.equal(batch.inputs[0], plain)
     assert torch.equal(sample(1, 1e-9, 1).inputs[0], plain)
+
+
+def test_rotation_keeps_a_disc_round_on_oblong_pixels() -> None:
+    rows, columns = np.ogrid[:16, :48]
+    disc = np.hypot(3 * (rows - 7.5), columns - 23.5)[None] < 15
+    arrays = [disc.astype(np.int16)], [disc.astype(np.uint8)], np.ones((1, 1), bool)
+    cohort = VolumeCohort(*arrays, (1, 3, 1), (40, 400), ("disc",))
+    generator = np.random.default_rng(1)
+    batch = sample_patches(cohort, ROWS[:1], (16, 48), 8, 0, False, generator, rotation=180)
+    assert (batch.targets.masks.numpy() == disc).mean() > 0.97
 
 
 def test_patch_sampling_is_deterministic_for_same_seed() -> None:
