@@ -9,7 +9,7 @@ from p2pftl.cli.hospital.site import DEFAULT_FOLDER, ExperimentName, SiteFolder,
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.progress import track_activity
-from p2pftl.core.utils.terminal_text import format_count, print_text
+from p2pftl.core.utils.terminal_text import print_text
 
 if TYPE_CHECKING:
     from p2pftl.hospital.consortium.experiments import SiteExperiment
@@ -34,15 +34,13 @@ def seal(
     """Show this site's patients and their privacy cost, and fix them as the cohort to share."""
     from p2pftl.hospital.consortium.experiments import find_experiment
     from p2pftl.hospital.consortium.restore import end_hold
-    from p2pftl.hospital.consortium.sealing import confirm_same_patients
+    from p2pftl.hospital.consortium.sealing import list_cohorts
     from p2pftl.hospital.ledger.ledger_file import is_unused_copy
     from p2pftl.hospital.membership.site import open_site
+    from p2pftl.hospital.privacy.cohort_checks import confirm_aliases
 
     target = find_experiment(open_site(folder), experiment)
-    if same_patients:
-        count = format_count(confirm_same_patients(target), "ID")
-        print_text(f"linked {count} to the budget or the withdrawal of another ID")
-    shown = _show_cohort(target, continuous=continuous)
+    shown = _show_cohort(target, continuous=continuous, same_patients=same_patients)
     if confirms_copy := is_unused_copy(target.site):
         print_text(
             "warning this site folder is a copy. By sealing you confirm that its original has"
@@ -51,6 +49,9 @@ def seal(
     if not yes:
         action = f"release these patients for {target.terms.name}"
         prompts.require_confirmation(action, "the cohort was not sealed")
+    if same_patients:
+        confirm_aliases(target.site, shown.protected)
+        list_cohorts(target, "seal")  # refuses a twin with two IDs that now share one budget
     _record_seal(target, shown)
     if confirms_copy:
         end_hold(target.site)
@@ -60,7 +61,7 @@ def seal(
 def offer_seal(target: "SiteExperiment") -> None:
     """Show a cohort that can be sealed now, and seal it if the operator types yes."""
     try:
-        shown = _show_cohort(target, continuous=False)
+        shown = _show_cohort(target, continuous=False, same_patients=False)
     except UsageError as error:
         if error.code != codes.INVALID_OPTIONS:
             raise
@@ -71,11 +72,13 @@ def offer_seal(target: "SiteExperiment") -> None:
         _record_seal(target, shown)
 
 
-def _show_cohort(target: "SiteExperiment", *, continuous: bool) -> "CohortSealPreview":
+def _show_cohort(
+    target: "SiteExperiment", *, continuous: bool, same_patients: bool
+) -> "CohortSealPreview":
     """Print a cohort and its cost, and return the seal for exactly these patients."""
     from p2pftl.hospital.consortium.sealing import preview_cohort_to_seal
 
-    preview = preview_cohort_to_seal(target, is_continuous=continuous)
+    preview = preview_cohort_to_seal(target, is_continuous=continuous, same_patients=same_patients)
     print_table(preview.classes)
     print_text("")
     print_table(preview.costs)

@@ -8,17 +8,19 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
+from itertools import compress
 from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Catalogue, Sample
+from p2pftl.data.cohort import Catalogue, Sample, Shard
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.hospital.admission import find_run_folder
 from p2pftl.hospital.consortium.experiments import SiteExperiment
 from p2pftl.hospital.data_locations import check_data_locations
-from p2pftl.hospital.ledger.ledger_file import open_transaction
+from p2pftl.hospital.ledger.exclusions import mask_excluded_samples
+from p2pftl.hospital.ledger.ledger_file import Transaction, open_transaction
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal, SealedFiles
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.pacs.expiry import mark_as_used
@@ -28,12 +30,13 @@ from p2pftl.hospital.pacs.training_data import (
     has_unfinished_pull,
     select_series,
 )
+from p2pftl.hospital.privacy.aliases import link_aliases
 from p2pftl.hospital.privacy.budget import plan_statistics_privacy_cost
 from p2pftl.hospital.privacy.cohort_checks import (
     check_no_aliases,
     check_private_cohort,
     check_twins_agree_on_patients,
-    confirm_aliases,
+    join_patients,
 )
 from p2pftl.hospital.privacy.composition import (
     ReleaseCost,
@@ -68,6 +71,9 @@ class CohortSealPreview:
     """A summary of a site's patients and their privacy cost, for the operator to approve.
 
     It holds the cohort that is yet to be frozen (sealed), with descriptive tables and notes.
+
+    Attributes:
+        protected: the catalogues whose patients differential privacy covers, by twin
     """
 
     seal: Seal
@@ -75,12 +81,18 @@ class CohortSealPreview:
     classes: Table
     costs: Table
     notes: Sequence[str]
+    protected: Mapping[str, Catalogue]
 
 
-def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -> CohortSealPreview:
+def preview_cohort_to_seal(
+    experiment: SiteExperiment, *, is_continuous: bool, same_patients: bool
+) -> CohortSealPreview:
     """Summarise the patients whose statistics a site would share, and their privacy cost.
 
     This neither freezes the cohort nor spends any budget.
+
+    Args:
+        same_patients: whether to show the cohort as it will be after `confirm_aliases`
 
     Raises:
         P2pftlError: E643 before approval, E613 if the cohort cannot be sealed now, or any error of
@@ -93,8 +105,17 @@ def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -
         files = list_files_to_seal(site)  # first, so that the checks see every one of them
     cohorts, digests = list_cohorts(experiment, "seal")
     check_twins_agree_on_patients({name: one.catalogue for name, one in cohorts.items()})
-    check_no_aliases(site, _select_protected(cohorts))
+    protected = _select_protected(cohorts)
+    if not same_patients:
+        check_no_aliases(site, protected)
     notes = [f"{name}: {note}" for name, one in cohorts.items() for note in one.catalogue.notes]
+    with open_transaction(site) as ledger:  # never committed
+        if same_patients:
+            count = format_count(link_aliases(site, ledger, *join_patients(protected)), "ID")
+            notes.append(f"sealing links {count} to the budget or the withdrawal of another ID")
+            for name in protected:
+                cohorts[name] = _drop_withdrawn_patients(site, ledger, name, cohorts[name])
+        costs = _tabulate_costs(experiment, cohorts, ledger)
     if site.config.pacs:
         with closing(site.open_store()) as store:
             notes += describe_pull_problems(store)
@@ -103,21 +124,21 @@ def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -
         fix = "fill the cohort with p2pftl site pull or site reuse, or run p2pftl site decline"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     seal = Seal(digests=digests, is_continuous=is_continuous)
-    return CohortSealPreview(
-        seal, files, _tabulate_classes(cohorts), _tabulate_costs(experiment, cohorts), notes
-    )
+    return CohortSealPreview(seal, files, _tabulate_classes(cohorts), costs, notes, protected)
 
 
-def confirm_same_patients(experiment: SiteExperiment) -> int:
-    """Record for good that IDs with a common image are one person, and count these IDs.
-
-    Raises:
-        P2pftlError: if the cohort is refused for another reason
-    """
-    cohorts, _ = list_cohorts(experiment, "seal")
-    catalogues = _select_protected(cohorts)
-    check_twins_agree_on_patients(catalogues)
-    return confirm_aliases(experiment.site, catalogues)
+def _drop_withdrawn_patients(
+    site: Site, ledger: Transaction, name: str, cohort: Federation
+) -> Federation:
+    """Remove the patients whom an open transaction withdraws from a twin's split."""
+    catalogue = cohort.catalogue
+    patients = [sample.patient for sample in catalogue.samples]
+    mask = mask_excluded_samples(site, ledger, patients, catalogue.identities, by_image=False)
+    gone = set(compress(catalogue.samples, mask))
+    shard = cohort.shards[name]
+    parts = shard.train, shard.validation, shard.test
+    kept = Shard(*(tuple(one for one in part if one not in gone) for part in parts))
+    return replace(cohort, acquired_shards={name: kept})
 
 
 def _select_protected(cohorts: Mapping[str, Federation]) -> dict[str, Catalogue]:
@@ -250,7 +271,9 @@ def _count_patients(samples: Sequence[Sample], label: int) -> int:
     return len({sample.patient for sample in samples if sample.label == label})
 
 
-def _tabulate_costs(experiment: SiteExperiment, cohorts: Mapping[str, Federation]) -> Table:
+def _tabulate_costs(
+    experiment: SiteExperiment, cohorts: Mapping[str, Federation], ledger: Transaction
+) -> Table:
     """Build a table of the privacy budget that patients have spent and are about to spend.
 
     There is one row for each group of a twin's released patients with equal privacy charges.
@@ -265,9 +288,8 @@ def _tabulate_costs(experiment: SiteExperiment, cohorts: Mapping[str, Federation
         if charges_test:
             shard = replace(shard, train=shard.train + shard.test)
         training = TrainingPatients.from_shard(cohort.catalogue, shard)
-        with open_transaction(site) as ledger:
-            costs = read_release_costs(ledger)
-            charges = find_privacy_charges(ledger, site.secret, training.keys, training.identities)
+        costs = read_release_costs(ledger)
+        charges = find_privacy_charges(ledger, site.secret, training.keys, training.identities)
         for releases, count in Counter(map(frozenset, charges.values())).items():
             due = None if charge.federation in releases else cost
             rows[name, *_describe_payment(site, [costs[one] for one in releases], due)] += count

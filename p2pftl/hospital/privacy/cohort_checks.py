@@ -46,7 +46,7 @@ def check_private_cohort(site: Site, scenario: Scenario, catalogue: Catalogue) -
         _check_one_key_per_ledger_patient(site, catalogue)
     if scenario.uses_dp_sgd and protects_patients(scenario, catalogue):  # it has no seal
         with open_transaction(site) as ledger:
-            rows = aliases.find_withdrawn_copies(site, ledger, *_join_patients({"": catalogue}))
+            rows = aliases.find_withdrawn_copies(site, ledger, *join_patients({"": catalogue}))
         files = [catalogue.samples[row].file for row in rows]
         _refuse_files(site, files, aliases.make_withdrawn_copy_error())
     if scenario.releases_test_scores:
@@ -76,7 +76,7 @@ def check_twins_agree_on_patients(catalogues: Mapping[str, Catalogue]) -> None:
 
 def check_no_aliases(site: Site, catalogues: Mapping[str, Catalogue]) -> None:
     """Raise E306 if an ID has an image that is withdrawn, released or listed under another ID."""
-    patients, identities = _join_patients(catalogues)
+    patients, identities = join_patients(catalogues)
     with open_transaction(site) as ledger:
         withdrawn = aliases.find_withdrawn_copies(site, ledger, patients, identities)
         shared = aliases.find_shared_images(site, ledger, patients, identities)
@@ -91,12 +91,12 @@ def check_no_aliases(site: Site, catalogues: Mapping[str, Catalogue]) -> None:
 def confirm_aliases(site: Site, catalogues: Mapping[str, Catalogue]) -> int:
     """Record that the IDs which `check_no_aliases` refuses are second names, and count them."""
     with open_transaction(site) as ledger:
-        count = aliases.link_aliases(site, ledger, *_join_patients(catalogues))
+        count = aliases.link_aliases(site, ledger, *join_patients(catalogues))
         ledger.commit()
     return count
 
 
-def _join_patients(catalogues: Mapping[str, Catalogue]) -> tuple[list[str], list[SampleIdentity]]:
+def join_patients(catalogues: Mapping[str, Catalogue]) -> tuple[list[str], list[SampleIdentity]]:
     """Return the patient key and the identity of every sample of several twins."""
     keys = [f"{twin} {one.patient}" for twin, own in catalogues.items() for one in own.samples]
     return keys, [identity for own in catalogues.values() for identity in own.identities]

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from p2pftl.cli.hospital import prompts
 from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, Shard
 from p2pftl.hospital.consortium.experiments import find_experiment
@@ -119,7 +120,7 @@ def test_dp_sgd_stops_for_image_that_is_withdrawn_under_another_id(tmp_path: Pat
     [("withdrawal", "23 patients spent up to 3"), ("release", "24 patients spent up to 4")],
 )
 def test_seal_refuses_renamed_patient_until_operator_links_the_ids(
-    tmp_path: Path, event: str, spent: str
+    tmp_path: Path, event: str, spent: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (north,) = federate_and_seal(tmp_path, 1, **make_private(tmp_path))
     site = open_site(north / "site")
@@ -135,6 +136,13 @@ def test_seal_refuses_renamed_patient_until_operator_links_the_ids(
     error = read_error(p2pftl(north, "site", "seal", "--yes"))
     assert error.startswith("E306")
     assert "ill/3.png" in Path(error.split()[-1]).read_text()
+    monkeypatch.setattr(prompts, "has_terminal", lambda: True)
+    refused = p2pftl(north, "site", "seal", "--same-patients", typed="no")
+    assert read_error(p2pftl(north, "site", "seal", "--yes")).startswith("E306")
     command(north, "site", "seal", "--yes", "--same-patients")
+    linked = p2pftl(north, "site", "seal", typed="no")
+    tables = [one.output.partition("lower epsilon")[0] for one in (refused, linked)]
+    assert tables[0] == tables[1]
+    assert spent.partition(" spent")[0] in tables[0]
     run_nodes(north)
     assert spent in describe_budget(site)
