@@ -11,13 +11,15 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import find_archive, open_file
 from p2pftl.data.cells import (
     is_missing,
@@ -41,6 +43,10 @@ _GROUP_COLUMNS = ("site", "scanner", "study", "series")
 _CODE_COLUMNS = ("label", "index", "patientid", "accessionnumber", *_GROUP_COLUMNS)
 _UNKNOWN_PATIENTS = ("none", "unknown", "?", "-", ".")
 _SAVE_AGAIN = "save the table as CSV UTF-8"
+
+LineTest = Callable[[Sequence[str]], bool]
+"""Tells whether the line with these cells is sealed."""
+_is_sealed: ContextVar[LineTest | None] = ContextVar("is_sealed", default=None)
 
 
 class GuessedEncodingWarning(DataWarning):
@@ -146,10 +152,10 @@ def read_table(name: str, *, allow_ragged: bool = False) -> Table:
     Raises:
         DataError: E301, E307, E308 or E334
     """
-    text, warnings = _decode_text(_read_bytes(name), name)
-    text = re.sub(r'\A"?sep=."?[,;\t]*(?=[\r\n])', "", text)  # Excel's hint
-    header = text.lstrip().partition("\n")[0]
-    delimiter = _find_delimiter(header)
+    raw = _read_bytes(name)
+    sealed = _select_sealed_lines(raw, name)
+    text, warnings = sealed or _decode_text(raw, name)
+    text, header, delimiter = _find_header(text)
     lines = _split_cells(text, delimiter, name)
     names = [cell.lower() for cell in lines.pop(0)[1]] if lines else []
     if _has_row_names(header, len(names), [cells for _, cells in lines]):
@@ -162,7 +168,67 @@ def read_table(name: str, *, allow_ragged: bool = False) -> Table:
     if ragged and (not allow_ragged or len(ragged) >= len(lines) or has_open_quote):
         raise summarize_faults([Fault(error) for error, _ in ragged])
     table = _build_table(name, names, lines, has_decimal_comma=delimiter != ",")
+    if sealed:  # a deleted line can make the columns ambiguous, which must not stop the others
+        table = replace(table, aliases={key: found[:1] for key, found in table.aliases.items()})
     return replace(table, findings=warnings, ragged_lines=tuple(ragged))
+
+
+def list_written_lines(name: str) -> list[list[str]]:
+    """Return the cells of a table's header and lines. Errors are those of `read_table`."""
+    text, _, delimiter = _find_header(_decode_text(_read_bytes(name), name)[0])
+    return [cells for _, cells in _split_cells(text, delimiter, name)]
+
+
+@contextmanager
+def read_only_sealed_lines(is_sealed: LineTest) -> Iterator[None]:
+    """Make `read_table` skip all other lines of a table with a sealed header.
+
+    Whatever such a line holds, it then has no effect on how the sealed ones are read.
+    """
+    token = _is_sealed.set(is_sealed)
+    try:
+        yield
+    finally:
+        _is_sealed.reset(token)
+
+
+def _select_sealed_lines(raw: bytes, name: str) -> tuple[str, tuple[DataWarning, ...]] | None:
+    """Return a table's text with its unsealed lines emptied, or None if it is not sealed."""
+    if (is_sealed := _is_sealed.get()) is None:
+        return None
+    text, _, delimiter = _find_header(_decode_text(raw, name, errors="replace")[0])
+    lines = io.StringIO(text, newline="").readlines()
+    kept: list[str] = []
+    seen = set()
+    skipped = 0
+    while len(kept) < len(lines):
+        # Each line gets a new reader, so that an open quote swallows no sealed line.
+        start = len(kept)
+        reader = csv.reader((lines[k] for k in range(start, len(lines))), delimiter=delimiter)
+        try:
+            cells = tuple(cell.strip() for cell in next(reader))
+        except csv.Error:
+            cells = (lines[start],)
+        if cells not in seen and is_sealed(cells):
+            seen.add(cells)
+            kept += lines[start : start + reader.line_num]
+        elif any(cells) and not seen:
+            return None
+        else:
+            skipped += any(cells) and cells not in seen
+            kept.append("\r\n")
+    problem = f"{format_count(skipped, 'table line')} left out, added or changed after the seal"
+    if skipped and len(seen) == 1:
+        fix = "restore the sealed table, or run p2pftl site seal again"
+        raise DataError(codes.INVALID_MANIFEST, f"{problem}; none is left", where=name, fix=fix)
+    return "".join(kept), (DataWarning(codes.INVALID_MANIFEST, problem),) if skipped else ()
+
+
+def _find_header(text: str) -> tuple[str, str, str]:
+    """Return a table's text without Excel's hint, its first line and its delimiter."""
+    text = re.sub(r'\A"?sep=."?[,;\t]*(?=[\r\n])', "", text)
+    header = re.split(r"[\r\n]", text.lstrip(), maxsplit=1)[0]
+    return text, header, _find_delimiter(header)
 
 
 def _build_table(
@@ -269,27 +335,29 @@ def _read_bytes(name: str) -> bytes:
     raise problem
 
 
-def _decode_text(raw: bytes, name: str) -> tuple[str, tuple[DataWarning, ...]]:
+def _decode_text(
+    raw: bytes, name: str, errors: str = "strict"
+) -> tuple[str, tuple[DataWarning, ...]]:
     if raw.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):  # signatures of .xlsx and .xls
         problem = "the table is a spreadsheet, not CSV"
         raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=_SAVE_AGAIN)
     has_mark = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     with suppress(UnicodeDecodeError):
-        return raw.decode("utf-16" if has_mark else "utf-8-sig"), ()
+        return raw.decode("utf-16", errors) if has_mark else raw.decode("utf-8-sig"), ()
     with suppress(UnicodeDecodeError):
         guess = f"the table is read as Windows-1252; if names look wrong, {_SAVE_AGAIN}"
         lines = raw.removeprefix(codecs.BOM_UTF8).splitlines(keepends=True)
-        text = "".join(map(_decode_line, lines))
+        text = "".join(_decode_line(line, errors) for line in lines)
         return text, (GuessedEncodingWarning(codes.INVALID_MANIFEST, guess),)
     problem = "the table has an unknown encoding"
     raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=_SAVE_AGAIN)
 
 
-def _decode_line(line: bytes) -> str:
+def _decode_line(line: bytes, errors: str) -> str:
     """Decode a line alone, so that a line in another encoding changes no other patient's ID."""
     with suppress(UnicodeDecodeError):
         return line.decode()
-    return line.decode("cp1252")
+    return line.decode("cp1252", errors)
 
 
 def _split_cells(text: str, delimiter: str, name: str) -> list[tuple[int, list[str]]]:

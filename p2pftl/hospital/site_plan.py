@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -15,7 +16,6 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Shard, SiteSource
-from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.sources.by_patient import NAME_THE_PATIENTS, refuse_blocks
 from p2pftl.hospital.holdout import get_declared_classes, list_site_samples
@@ -44,9 +44,9 @@ from p2pftl.hospital.privacy.patients import (
     scope_file_names_to_twin,
 )
 from p2pftl.hospital.privacy.sealed_cohort import (
-    find_unsealed_files,
     is_sealed,
     keep_sealed_samples,
+    list_sealed_input,
 )
 from p2pftl.hospital.received import (
     check_models_for_pacs_results,
@@ -375,12 +375,20 @@ def load_twin_data(
 def _list_folder(
     source: DataSource, seed: int, site: Site, name: str, purpose: ListingPurpose
 ) -> Catalogue:
-    """List a twin's samples so that no file from after the seal hides a sealed patient."""
-    if purpose == "seal" or not isinstance(source, DicomSource):
+    """List a twin's samples so that no file or line from after the seal hides a sealed patient."""
+    if purpose == "seal" or not is_sealed(site, name):
         return list_site_samples(source, seed)
-    if purpose == "search" and not (complete := list_site_samples(source, seed)).objection:
-        return complete
-    return list_site_samples(replace(source, unsealed=find_unsealed_files(site, name)), seed)
+    if purpose == "run":
+        return list_sealed_input(source, seed, site, name)
+    try:
+        complete = list_site_samples(source, seed)
+    except DataError:
+        return list_sealed_input(source, seed, site, name)
+    with suppress(DataError):  # none of the sealed input is left
+        sealed = list_sealed_input(source, seed, site, name)
+        if not {*sealed.identities} <= {*complete.identities}:
+            return sealed
+    return complete
 
 
 def _drop_withdrawn_files(

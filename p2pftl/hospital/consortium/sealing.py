@@ -15,7 +15,6 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, Sample, Shard
-from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.hospital.admission import find_run_folder
 from p2pftl.hospital.consortium.experiments import SiteExperiment
 from p2pftl.hospital.data_locations import check_data_locations
@@ -100,9 +99,8 @@ def preview_cohort_to_seal(
     """
     site = experiment.site
     _check_can_seal(experiment, is_continuous=is_continuous)
-    files = SealedFiles(paths={})
-    if isinstance(reload_data_source(find_run_folder(site, experiment.terms)), DicomSource):
-        files = list_files_to_seal(site)  # first, so that the checks see every one of them
+    source = reload_data_source(find_run_folder(site, experiment.terms))
+    files = list_files_to_seal(site, source)  # first, so that the checks see every one of them
     cohorts, digests = list_cohorts(experiment, "seal")
     check_twins_agree_on_patients({name: one.catalogue for name, one in cohorts.items()})
     protected = _select_protected(cohorts)

@@ -1,7 +1,7 @@
 """Store what an operator has decided about an experiment, apart from consenting to its terms.
 
     consents/EXPERIMENT.seal        the cohort that may be released (`site seal`)
-    consents/EXPERIMENT.files       the files that the data folders held at that time
+    consents/EXPERIMENT.files       the files and table lines of the data folders at that time
     consents/EXPERIMENT.prolonged   a later end date that the operator has approved
 
 A decline (`site decline`) is in the privacy ledger, so that no restore undoes it. A running node
@@ -41,12 +41,13 @@ class Seal(StrictModel):
 
 
 class SealedFiles(StrictModel):
-    """Keyed hashes of the paths in each twin's folder at the time of the seal.
+    """Keyed hashes of each twin's DICOM paths and table lines at the time of the seal.
 
     They are not part of `Seal`, which a waiting node reads every second.
     """
 
     paths: dict[Name, frozenset[bytes]]
+    lines: dict[Name, frozenset[bytes]]
 
 
 class DeclinedExperiment(StrictModel):

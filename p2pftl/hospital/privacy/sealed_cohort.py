@@ -10,14 +10,18 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Catalogue, Sample, Shard
+from p2pftl.data.cohort import Catalogue, DataSource, Sample, Shard
+from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.manifest import list_table_paths
+from p2pftl.data.tables import TABLE_SUFFIXES, list_written_lines, read_only_sealed_lines
+from p2pftl.hospital.holdout import list_site_samples
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal, SealedFiles
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.privacy.patients import compute_keyed_hash
@@ -101,23 +105,43 @@ def is_sealed(site: Site, twin: str) -> bool:
     return bool(get_sealed_data_hashes(seal, twin))
 
 
-def list_files_to_seal(site: Site) -> SealedFiles:
-    """List the present files of the twins that read DICOM from folders."""
+def list_files_to_seal(site: Site, source: DataSource) -> SealedFiles:
+    """List the present table lines and DICOM files of the twins that read folders."""
     twins = [name for name, twin in site.config.twins.items() if not twin.learns_from_scanner]
-    return SealedFiles(paths={name: frozenset(_hash_paths(site, name)) for name in twins})
+    dicom_twins = twins if isinstance(source, DicomSource) else []
+    return SealedFiles(
+        paths={name: frozenset(_hash_paths(site, name)) for name in dicom_twins},
+        lines={name: _hash_table_lines(site, name) for name in twins},
+    )
 
 
-def find_unsealed_files(site: Site, twin: str) -> frozenset[str]:
-    """Return the absolute paths of the files that a twin's folder has gained since the seal.
+def list_sealed_input(source: DataSource, seed: int, site: Site, twin: str) -> Catalogue:
+    """List a sealed twin's samples without the table lines and DICOM files that came later.
 
-    A DICOM file finds its table line by its folder or header. A new one could thus join the line of
-    a sealed patient, and change how that patient is read.
+    A new line could change how the whole table is read. A new DICOM file could join the line of a
+    sealed patient, which it finds by its folder or header.
     """
     sealed = DecisionStore(site.folder, site.experiment).read_sealed_files()
-    if not (sealed and twin in sealed.paths and is_sealed(site, twin)):
-        return frozenset()
-    present = _hash_paths(site, twin)
-    return frozenset(os.path.abspath(present[key]) for key in present.keys() - sealed.paths[twin])
+    if sealed and twin in sealed.paths and isinstance(source, DicomSource):
+        present = _hash_paths(site, twin)
+        late = present.keys() - sealed.paths[twin]
+        source = replace(source, unsealed=frozenset(os.path.abspath(present[key]) for key in late))
+    lines = sealed.lines.get(twin, ()) if sealed else ()
+    secret = site.secret
+    with read_only_sealed_lines(lambda cells: _hash_line(secret, cells) in lines):
+        return list_site_samples(source, seed)
+
+
+def _hash_table_lines(site: Site, twin: str) -> frozenset[bytes]:
+    settings = site.config.twins[twin]
+    others = filter(None, (settings.path, settings.boxes))
+    tables = [settings.manifest, *(one for one in others if one.lower().endswith(TABLE_SUFFIXES))]
+    lines = (cells for table in filter(None, tables) for cells in list_written_lines(table))
+    return frozenset(map(partial(_hash_line, site.secret), lines))
+
+
+def _hash_line(secret: bytes, cells: Sequence[str]) -> bytes:
+    return compute_keyed_hash(secret, b"line", ascii([*cells]).encode())
 
 
 def _hash_paths(site: Site, twin: str) -> dict[bytes, Path]:

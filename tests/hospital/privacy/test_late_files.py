@@ -1,14 +1,17 @@
-"""A DICOM file that joins a sealed folder has no effect on the sealed patients."""
+"""A DICOM file or table line that joins a sealed folder has no effect on the sealed patients."""
 
 from __future__ import annotations
 
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from p2pftl.hospital.consortium.experiments import find_experiment
+from p2pftl.core.errors import DataError
+from p2pftl.data.tables import list_written_lines, read_only_sealed_lines, read_table
+from p2pftl.hospital.consortium.experiments import SiteExperiment, find_experiment
 from p2pftl.hospital.consortium.sealing import list_cohorts
 from p2pftl.hospital.membership.site import open_site
 from tests.support.dirty_cohorts import make_scans, write_cohort
@@ -24,6 +27,18 @@ from tests.support.hospital.nodes import (
 from tests.support.hospital.table_sites import command
 
 
+def seal_folder(home: Path, data: dict[str, Any]) -> SiteExperiment:
+    url = f"--url=https://127.0.0.1:{find_free_port()}"
+    command(home, "site", "init", "north", url, "--twin=ct-01=ct/table.csv")
+    write_pictures(home.parent / "public", 0, learnable=True, count=100)
+    topology = {"use": "complete", "twins": 1}
+    made = federate(
+        home.parent, sites="north", topology=topology, data=data, **make_private(home.parent)
+    )
+    join_and_seal(home, home.parent / "lung.federation", read_fingerprint(made))
+    return find_experiment(open_site(home / "site"), None)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "code"), [("dicom accessions", "E334"), ("dicom volumes", "E306")]
@@ -34,13 +49,7 @@ def test_late_file_that_fits_two_patients_blocks_only_the_next_seal(
     home = tmp_path / "north"
     scans = [make_scans(person)[0] for person in range(1, 7)]
     data = write_cohort(home / "ct", layout, scans) | {"test": 1e-9, "validation": 1e-9}
-    url = f"--url=https://127.0.0.1:{find_free_port()}"
-    command(home, "site", "init", "north", url, "--twin=ct-01=ct/table.csv")
-    write_pictures(tmp_path / "public", 0, learnable=True, count=100)
-    topology = {"use": "complete", "twins": 1}
-    made = federate(tmp_path, sites="north", topology=topology, data=data, **make_private(tmp_path))
-    join_and_seal(home, tmp_path / "lung.federation", read_fingerprint(made))
-    experiment = find_experiment(open_site(home / "site"), None)
+    experiment = seal_folder(home, data)
     _, sealed = list_cohorts(experiment, "run")
     assert len(sealed["ct-01"]) == 6
 
@@ -50,3 +59,57 @@ def test_late_file_that_fits_two_patients_blocks_only_the_next_seal(
     assert read_error(p2pftl(home, "site", "seal", "--yes")).startswith(code)
     command(home, "site", "withdraw", "1")
     assert len(list_cohorts(experiment, "run")[1]["ct-01"]) == 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["picture table", "dicom accessions", "labelled volumes"])
+def test_late_table_line_has_no_effect_on_sealed_patients(tmp_path: Path, layout: str) -> None:
+    home = tmp_path / "north"
+    scans = [make_scans(person)[0] for person in range(1, 7)]
+    data = write_cohort(home / "ct", layout, scans) | {"test": 1e-9, "validation": 1e-9}
+    table = home / "ct/table.csv"
+    header, *rows = table.read_bytes().splitlines()
+    header = header.replace(b"split", b"hospital,clinic,subset")
+    rows = [row + b"A,A,lung" for row in rows]
+    table.write_bytes(b"\n".join([header, *rows]))
+    experiment = seal_folder(home, data)
+
+    def read_release(*lines: bytes) -> object:
+        table.write_bytes(b"\n".join([header, *lines]))
+        cohorts, digests = list_cohorts(experiment, "run")
+        return digests, [(one.file, one.label) for one in cohorts["ct-01"].shards["ct-01"].train]
+
+    sealed = read_release(*rows)
+    without_first = read_release(*rows[1:])
+    assert sealed != without_first
+    attacks = {
+        "open quote": b'"' + rows[0],
+        "NUL": rows[0] + b"\0",
+        "undefined byte": rows[0] + b"\x81",
+        "huge cell": rows[0] + b"x" * 200_000,
+        "ambiguous columns": rows[0].replace(b"A,A", b"A,B"),
+        "mostly ragged": b"x\n" * 9,
+        "subset becomes split": rows[0].replace(b"lung", b"test\n") * 9,
+        "quote swallows the rest": rows[0].replace(b"lung", b'"lung'),
+    }
+    for name, line in attacks.items():
+        assert read_release(line, *rows) == sealed, name
+        assert read_release(line, *rows[1:]) == without_first, name
+    command(home, "site", "withdraw", "2")
+    assert len(list_cohorts(experiment, "run")[1]["ct-01"]) == 4
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_sealed_lines_survive_edits_of_the_other_lines(tmp_path: Path, encoding: str) -> None:
+    file = tmp_path / "table.csv"
+    text = 'note,subset,usage\nx,test,x\ny,test,y\n"two\nlines",train,val\nz,test,val\n'
+    file.write_text(text, encoding)
+    sealed = list_written_lines(str(file))
+    with read_only_sealed_lines(lambda cells: [*cells] in sealed):
+        file.write_text(text.replace("y,test", '"y,test'), encoding)
+        table = read_table(str(file))
+        file.write_text("note,subset,usage\nnew,test,x\n", encoding)
+        with pytest.raises(DataError, match="E334"):
+            read_table(str(file))
+    assert {n: cells["note"] for n, cells in table.lines} == {2: "x", 5: "two\nlines", 6: "z"}
+    assert len(table.findings) == len(table.check_aliases(["split"])) == 1
