@@ -369,10 +369,17 @@ def _split_cells(text: str, delimiter: str, name: str) -> list[tuple[int, list[s
             where=name,
             fix=_SAVE_AGAIN,
         )
-    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter)
+    written = io.StringIO(text, newline="").readlines()
+    reader = csv.reader(written, delimiter=delimiter)
+    lines = []
+    start = 0
     with suppress(csv.Error):
-        lines = ((reader.line_num, [cell.strip() for cell in cells]) for cells in reader)
+        for cells in reader:
+            if reader.line_num > start + 1:  # raise if a stray quote has swallowed these lines
+                next(csv.reader(written[start : reader.line_num], delimiter=delimiter, strict=True))
+            start = reader.line_num
+            lines.append((reader.line_num, [cell.strip() for cell in cells]))
         return [(number, cells) for number, cells in lines if any(cells)]
-    where = f"{name}:{reader.line_num}"
+    where = f"{name}:{start + 1}"
     problem = "the table is not well-formed CSV"
     raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix="check the quotes")

@@ -113,3 +113,12 @@ def test_sealed_lines_survive_edits_of_the_other_lines(tmp_path: Path, encoding:
             read_table(str(file))
     assert {n: cells["note"] for n, cells in table.lines} == {2: "x", 5: "two\nlines", 6: "z"}
     assert len(table.findings) == len(table.check_aliases(["split"])) == 1
+
+
+@pytest.mark.parametrize("note", ["plain", '"quoted"'])
+def test_open_quote_in_last_column_removes_no_later_labels(tmp_path: Path, note: str) -> None:
+    file = tmp_path / "labels.csv"
+    file.write_text(f'PatientID,label,note\n1,a,"open\n2,b,{note}\n3,b,\n')
+    with pytest.raises(DataError, match="E334") as failure:
+        read_table(str(file))
+    assert failure.value.where == f"{file}:2"
