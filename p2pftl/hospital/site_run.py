@@ -102,7 +102,7 @@ def run_site(
     folder = admission.folder
     delete_restored_images(site)
     check_not_restored(site)
-    if _has_left(site, admission.file.terms):
+    if has_left(site, admission.file.terms):
         expire_images(site, time.time())
         return RunOutcome(folder, [DECLINED])
     if is_federation_over(site, admission.file.terms):
@@ -145,7 +145,7 @@ def run_site(
                 view.show_status(f"page {site.folder / PAGE_FILE}")
             outcome = run.run(interrupts)
         ended = run.finish(outcome)
-        if _has_left(site, admission.file.terms) and not interrupts.stop_requested:
+        if has_left(site, admission.file.terms) and not interrupts.stop_requested:
             ended.lines.append(DECLINED)
         elif not outcome.ran_to_end or (stays and interrupts.stop_requested):
             if not run.is_replaced:
@@ -164,7 +164,7 @@ def is_federation_over(site: Site, terms: Terms) -> bool:
     return (folder / FINISHED_FILE).exists() or (is_late and (folder / EXPIRED_FILE).exists())
 
 
-def _has_left(site: Site, terms: Terms) -> bool:
+def has_left(site: Site, terms: Terms) -> bool:
     """Return whether a site has declined a federation, and its twins must stop.
 
     In a private sum they go on without releasing patients, because an open sum may need them.
@@ -325,6 +325,7 @@ class _SiteRun:
             ended.lines.append(f"models {self.folder / MODELS_FOLDER}")
         # Leave a marker file, so that the next start knows that the federation is over.
         declined = list_declined_members(self.node.presence)
+        unfinished = self.node.presence.list_unfinished_twins() or self._find_abandoned_twins()
         if self._is_over and declined and get_today() <= self.admission.ends:
             ended.degraded = True
             ended.lines.append(
@@ -332,7 +333,7 @@ class _SiteRun:
                 f" further cost if all sites run their nodes by {self.admission.ends}. Otherwise"
                 " the organiser can add a site"
             )
-        elif self._is_over and not (declined or self.node.presence.list_unfinished_twins()):
+        elif self._is_over and not (declined or unfinished):
             (self.folder / FINISHED_FILE).touch()
         elif self._is_over and get_today() > self.admission.ends:
             (self.folder / EXPIRED_FILE).touch()
@@ -348,6 +349,21 @@ class _SiteRun:
         """Whether this site's twins take part in secure sums of batches of patients."""
         is_batched = self.plan is not None and self.plan.dataless.scenario.sends_statistics_once
         return is_batched and self.node.outline.secure_sum is not None
+
+    def _find_abandoned_twins(self) -> dict[str, int]:
+        """Return the completed rounds of each local twin that has given up after a decline."""
+        if not self.node.board.declines:
+            return {}
+        statuses = {
+            name: driver.get_status()
+            for name, driver in self.node.drivers.items()
+            if not (self._sums_batches and driver.accumulator.sum_sizes)
+        }
+        return {
+            name: status.round
+            for name, status in statuses.items()
+            if status.state == "done" and status.round < self.node.outline.rounds
+        }
 
     def _record(self, event: events.Event) -> None:
         self.results.journal(event)
@@ -366,7 +382,8 @@ class _SiteRun:
         await self._save_results()
         # There is no await below, so the report and the decision to stop see the same statuses.
         self._remote_events.record_status_changes()
-        unfinished = node.presence.list_unfinished_twins()
+        stranded = node.presence.find_stranded_twins()
+        unfinished = sorted({*node.presence.list_unfinished_twins()} - stranded)
         if self._has_report and not unfinished and not node.board.leaving:
             node.board.leaving = True
             node.client.urgent.notify()
@@ -385,7 +402,7 @@ class _SiteRun:
 
     def _follow_proposals(self) -> None:
         self.is_replaced = self.admission.consent.find_next_experiment() is not None
-        self.is_replaced |= _has_left(self.admission.site, self.admission.file.terms)
+        self.is_replaced |= has_left(self.admission.site, self.admission.file.terms)
         if (number := self.admission.proposals.read_proposal_number()) > self._told_proposal:
             self._told_proposal = number
             if text := self.admission.proposals.describe_pending():
@@ -410,8 +427,6 @@ class _SiteRun:
         """Return whether the node may stop because no other member needs it any more."""
         node = self.node
         board = self.node.board
-        if self._sums_batches:
-            unfinished = sorted({*unfinished} - node.presence.find_stranded_twins())
         # A member that has paid for a sum can get the total only from a running twin.
         if not self._has_report or (unfinished and (self._stays or self._sums_batches)):
             return False
@@ -421,15 +436,16 @@ class _SiteRun:
             owners = filter(None, map(node.members.find_hosting_site, unfinished))
             is_heard = "" in node.client.problems.values() or not unfinished
             return is_heard and not any(board.is_online(card.site) for card in owners)
-        statuses = filter(None, map(board.get_status, filter(board.is_online, node.members.cards)))
-        return not unfinished and all(status.leaving for status in statuses)
+        return not unfinished and node.presence.are_others_leaving()
 
     async def _save_results(self) -> None:
         """Save each finished twin's models, and write a report once all local twins finish."""
         try:
             for name in self.node.site.config.twins:
                 if name not in self._saved_models and self.node.drivers[name].state == "done":
-                    await self._save_models(name, self.node.outline.rounds)
+                    rounds = self._find_abandoned_twins().get(name, self.node.outline.rounds)
+                    if rounds:  # else the model is untrained
+                        await self._save_models(name, rounds)
                     self._saved_models.add(name)
             if self._has_report or self._saved_models != self.node.site.config.twins.keys():
                 return
@@ -572,7 +588,13 @@ class _SiteRun:
                 self._saved_profiles = self.network.profiles
 
     def _compute_outcome(self, error: Exception | None) -> ExecutionOutcome:
-        reasons = list(self._list_low_participation())
+        leavers = ", ".join(sorted(self.node.board.declines))
+        reasons = [
+            f"{name} stopped after {done} of {self.node.outline.rounds} rounds,"
+            f" because {leavers} declined"
+            for name, done in self._find_abandoned_twins().items()
+        ]
+        reasons = reasons or list(self._list_low_participation())
         unfinished = self.node.presence.list_unfinished_twins()
         if (
             self.node.outline.rounds_per_cycle
@@ -655,9 +677,11 @@ class _SiteRun:
         outline = self.admission.file.terms.outline
         needs_total = plan.scenario.sends_statistics_once and outline.secure_sum
         for event in earlier:
-            # A twin that gave up on the sum tries again, so the others must not see it as done.
-            gave_up = needs_total and not accumulator.sum_sizes
-            if event.twin == name and not (gave_up and isinstance(event, events.TwinDone)):
+            # A twin that gave up tries again, so the others must not see it as done.
+            gave_up = isinstance(event, events.TwinDone) and (
+                not accumulator.sum_sizes if needs_total else event.rounds < outline.rounds
+            )
+            if event.twin == name and not gave_up:
                 accumulator(event)
         has_noise = accumulator.is_private
         least = site.config.limits.find_min_patients(has_noise=has_noise)

@@ -39,6 +39,7 @@ def run_node(
     """
     environment = dict(os.environ)  # before Ray or a scenario's code adds to it
     from p2pftl.hospital.consortium.standby import (
+        is_declined_relay,
         relay_until_next_experiment,
         should_wait_for_next_experiment,
     )
@@ -63,15 +64,16 @@ def run_node(
         print_text(problem, sys.stderr)
     else:
         exit_code = report_outcome(outcome)
-        if outcome.interrupted or not (stays or admission.consent.find_next_experiment()):
+        is_needed = stays or is_declined_relay(admission)
+        if outcome.interrupted or not (is_needed or admission.consent.find_next_experiment()):
             return exit_code
     # Wait until the next experiment is approved, then restart the process to run it.
     if not admission.consent.find_next_experiment():
         view = choose_display(quiet)
         outcome = relay_until_next_experiment(
-            admission, view=view, problem=problem, time_limit=remaining_time()
+            admission, view=view, problem=problem, time_limit=remaining_time(), stays=stays
         )
-        if outcome.interrupted:
+        if outcome.interrupted or not (stays or admission.consent.find_next_experiment()):
             return report_outcome(outcome)
     return _restart_process(environment | {RESTARTED: "1"}, remaining_time())
 

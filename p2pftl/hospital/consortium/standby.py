@@ -20,11 +20,13 @@ from p2pftl.hospital.node.node import Node
 from p2pftl.hospital.node.view import VIEW_FILE, read_view
 from p2pftl.hospital.organiser import get_today
 from p2pftl.hospital.retention import keep_expiring_images
-from p2pftl.hospital.site_run import SAVE_SECONDS
+from p2pftl.hospital.site_run import SAVE_SECONDS, has_left
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.results.event_log import EVENTS_FILE
 
 logger = logging.getLogger(__name__)
+
+_RELAYING = "this site has declined, and only passes messages on until the others have finished"
 
 
 def should_wait_for_next_experiment(admission: AdmittedSite, error: P2pftlError) -> bool:
@@ -39,8 +41,20 @@ def should_wait_for_next_experiment(admission: AdmittedSite, error: P2pftlError)
     return error.code == codes.FEDERATION_ENDED or (is_approved and not has_begun)
 
 
+def is_declined_relay(admission: AdmittedSite) -> bool:
+    """Return whether a site has left an experiment in which others use it as a relay."""
+    site = admission.site
+    is_relay = any(site.config.name in card.via for card in admission.members.cards.values())
+    return is_relay and has_left(site, admission.file.terms)
+
+
 def relay_until_next_experiment(
-    admission: AdmittedSite, *, view: RunDisplay, problem: str = "", time_limit: float | None = None
+    admission: AdmittedSite,
+    *,
+    view: RunDisplay,
+    problem: str = "",
+    time_limit: float | None = None,
+    stays: bool = True,
 ) -> RunOutcome:
     """Keep relaying statuses, member lists and proposals until the site's next experiment.
 
@@ -49,6 +63,7 @@ def relay_until_next_experiment(
 
     Args:
         problem: why the current experiment cannot run, or "" if it has ended
+        stays: whether to go on when all other sites have finished, and after the end date
 
     Raises:
         P2pftlError: E512 if the site's node is already running, or any error of `Node.run`
@@ -63,7 +78,9 @@ def relay_until_next_experiment(
         while not (interrupts.stop_requested or admission.consent.find_next_experiment()):
             if was_late and get_today() <= admission.ends:
                 return
-            waiting = _explain_waiting(admission, problem)
+            if not stays and (get_today() > admission.ends or node.presence.are_others_leaving()):
+                return
+            waiting = _explain_waiting(admission, problem) if stays else _RELAYING
             text = "; ".join([waiting, *map(format_new_card_notice, node.members.pending)])
             if text != shown:
                 view.show_status(shown := text)

@@ -14,9 +14,16 @@ from p2pftl.hospital.membership.records import Signed
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.network.remote import RequestFailed, SiteHttpClient
 from p2pftl.hospital.network.status import MAX_SWAP_BYTES, DeclineNotice, Swap
+from p2pftl.hospital.network.transport_state import TransportState, describe_federation
 
 REQUEST_SECONDS = 10.0
 REPEAT_SECONDS = 10.0
+
+
+def _sign_notice(site: Site, declined: DeclinedExperiment) -> str:
+    name = site.config.name
+    notice = Signed.sign(DeclineNotice(site=name), site.keys.signing, declined.fingerprint)
+    return Swap(statuses={}, members_version=0, declines={name: notice}).model_dump_json()
 
 
 async def send_decline_notices(site: Site, declined: DeclinedExperiment) -> list[str]:
@@ -28,8 +35,7 @@ async def send_decline_notices(site: Site, declined: DeclinedExperiment) -> list
         The sites that accepted the notice.
     """
     name = site.config.name
-    notice = Signed.sign(DeclineNotice(site=name), site.keys.signing, declined.fingerprint)
-    body = Swap(statuses={}, members_version=0, declines={name: notice}).model_dump_json().encode()
+    body = _sign_notice(site, declined).encode()
 
     async def send_notice(card: SiteCard) -> bool:
         remote = SiteHttpClient(card, site.identity_file, declined.fingerprint, site.config.proxy)
@@ -48,14 +54,17 @@ async def send_decline_notices(site: Site, declined: DeclinedExperiment) -> list
     return [card.site for card, is_told in zip(cards, accepted, strict=True) if is_told]
 
 
-async def send_decline_notices_forever(site: Site) -> None:
+async def send_decline_notices_forever(site: Site, transport_state: TransportState) -> None:
     """Keep notifying other sites of the experiments that this site has declined.
 
-    Each notice is repeated until one site has accepted it.
+    Each notice is repeated until one site has accepted it. A site without a URL cannot be called,
+    so the server gives it the notice in reply to its own request.
     """
     delivered: set[bytes] = set()
     while True:
         for declined in list_declined_experiments(site.folder):
+            header = describe_federation(declined.fingerprint)
+            transport_state.decline_notices[header] = _sign_notice(site, declined)
             if declined.fingerprint not in delivered and await send_decline_notices(site, declined):
                 delivered.add(declined.fingerprint)
         await asyncio.sleep(REPEAT_SECONDS)

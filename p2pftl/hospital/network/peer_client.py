@@ -173,9 +173,12 @@ class PeerClient:
                 board.merge_status_exchange(reply)
         except RequestFailed as error:
             self.problems[site] = str(error)
-            # The error reply may contain the signed member list that removed this site.
+            # The error reply may contain a decline, or the member list that removed this site.
             with self._delay_next_swap(site), suppress(ValueError):
-                board.members.adopt_if_newer(Signed.model_validate_json(error.body))
+                if error.status == HTTPStatus.CONFLICT:
+                    board.adopt_declines(Swap.model_validate_json(error.body))
+                else:
+                    board.members.adopt_if_newer(Signed.model_validate_json(error.body))
             return 0
         except ValueError:
             self.problems[site] = "the remote site's reply is malformed"

@@ -139,10 +139,12 @@ class PeerServer:
         """Authenticate a request, check its federation, and map errors to HTTP statuses."""
         self._get_caller(request)
         # Sites approve at different times, so a member may still be in an earlier experiment.
-        is_same = request.headers.get(FEDERATION_HEADER) == self.transport_state.federation_header
+        header = request.headers.get(FEDERATION_HEADER, "")
+        is_same = header == self.transport_state.federation_header
         if not (is_same or request.path.startswith("/proposal/")):
             raise web.HTTPConflict(
-                headers={FEDERATION_HEADER: self.transport_state.federation_header}
+                headers={FEDERATION_HEADER: self.transport_state.federation_header},
+                text=self.transport_state.decline_notices.get(header),
             )
         try:
             return await handler(request)

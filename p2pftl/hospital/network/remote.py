@@ -44,7 +44,7 @@ class RequestFailed(Exception):
 
     Attributes:
         status: HTTP status of the reply, 0 without one
-        body: body of a 403 reply, which rejects this site as a non-member
+        body: body of a 403 or 409 reply, which can prove this site's removal or the other's decline
     """
 
     def __init__(self, reason: str, status: int = 0, body: bytes = b"") -> None:
@@ -111,6 +111,9 @@ class SiteHttpClient:
                 if reply.status == HTTPStatus.FORBIDDEN:
                     body = await _read_body(reply, MAX_SWAP_BYTES)
                     raise RequestFailed(_NOT_A_MEMBER, reply.status, body)
+                if reply.status == HTTPStatus.CONFLICT:
+                    body = await _read_body(reply, MAX_SWAP_BYTES)
+                    raise RequestFailed(self._explain_reply(reply), reply.status, body)
                 if reply.status not in (HTTPStatus.OK, HTTPStatus.PARTIAL_CONTENT):
                     raise RequestFailed(self._explain_reply(reply), reply.status)
                 yield reply

@@ -287,9 +287,7 @@ class StatusBoard:
         self.swapped_at = time.monotonic()
         if swap.members:
             self.members.adopt_if_newer(swap.members)
-        for site, notice in swap.declines.items():
-            if site not in self.declines and self._is_valid_decline(site, notice):
-                self.declines[site] = notice
+        self.adopt_declines(swap)
         for site, relayed in swap.statuses.items():
             status = self._open(site, relayed.status)
             if status is None:
@@ -306,6 +304,12 @@ class StatusBoard:
             # and a replayed status cannot make it look present.
             heard_at = min(max(known.heard_at, entry.heard_at), newest.received_at)
             self._entries[site] = replace(newest, heard_at=heard_at)
+
+    def adopt_declines(self, swap: Swap) -> None:
+        """Adopt the correctly signed decline notices of a status exchange."""
+        for site, notice in swap.declines.items():
+            if site not in self.declines and self._is_valid_decline(site, notice):
+                self.declines[site] = notice
 
     def drop_revoked_statuses(self) -> None:
         """Forget the statuses of removed sites, and those signed with a key that was replaced."""

@@ -53,6 +53,7 @@ class TransportState:
         proposals: store of experiment proposals, or None in a rehearsal
         arrivals: notified when a message is complete in `inbox`
         news: notified when statuses have come in
+        decline_notices: a `Swap` in JSON for each experiment that this site declined, by header
     """
 
     site: str
@@ -64,6 +65,7 @@ class TransportState:
     proposals: ProposalStore | None = None
     arrivals: AsyncNotifier = field(default_factory=AsyncNotifier)
     news: AsyncNotifier = field(default_factory=AsyncNotifier)
+    decline_notices: dict[str, str] = field(default_factory=dict)
 
     @property
     def federation_header(self) -> str:

@@ -246,7 +246,7 @@ class ParticipantDriver:
                 if not isinstance(event, io.RoundDue):
                     return at, event
                 release = await self._follow_release()
-                if release and self._sum_scheduler.should_give_up(now, release):
+                if self._sum_scheduler.should_give_up(now, release):
                     return now, io.Stop()
                 if await self._prepare_round(release):
                     return self.node.clock(), event

@@ -105,7 +105,7 @@ class Node:
                 if address := self.site.config.bind_address:
                     await self._peer_server.start(*address)
                 loops = [self._supervise(), *(driver.run() for driver in self.drivers.values())]
-                loops.append(send_decline_notices_forever(self.site))
+                loops.append(send_decline_notices_forever(self.site, self.transport_state))
                 running = [tasks.create_task(loop) for loop in loops]
                 result = await watch(self)
                 # Publish the final status before shutting down.

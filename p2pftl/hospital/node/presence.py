@@ -54,6 +54,13 @@ class PresenceTracker:
         twins = members.confirmed_participants.keys() & expected
         return sorted(twins - self.find_finished_twins() - {CLOUD})
 
+    def are_others_leaving(self) -> bool:
+        """Return whether all awaited twins have finished, and all online sites know that."""
+        board = self.board
+        statuses = filter(None, map(board.get_status, filter(board.is_online, board.members.cards)))
+        unfinished = self.find_reachable_twins().intersection(self.list_unfinished_twins())
+        return not unfinished and all(status.leaving for status in statuses)
+
     def find_declined_relays(self, card: SiteCard) -> set[str]:
         """Return the relays between this site and another, if only sites that declined are left."""
         board = self.board
@@ -71,6 +78,11 @@ class PresenceTracker:
             if relays and not any(map(self.board.is_online, relays)):
                 stranded |= card.seats.keys()
         return stranded
+
+    def find_reachable_twins(self) -> set[str]:
+        """Return the awaited participants that have a confirmed card and are not stranded."""
+        confirmed = self.board.members.confirmed_participants.keys()
+        return (confirmed & self.find_awaited_twins()) - self.find_stranded_twins()
 
     def group_other_twins_by_site(self, name: str) -> dict[str, list[TwinStatus]]:
         """Return the statuses of the other twins that are running, by site."""
@@ -96,23 +108,32 @@ class PresenceTracker:
 
     def has_available_partner(self, name: str) -> bool:
         """Return whether a twin has a running or finished partner, or needs no partners."""
-        receivers = self.outline.receivers
-        partners = {*receivers[name], *(other for other in receivers if name in receivers[other])}
+        partners = self._find_partners(name)
         return not partners or bool(partners & (self.find_running() | self.find_finished_twins()))
+
+    def is_abandoned(self, name: str) -> bool:
+        """Return whether all of a twin's partners are gone, because sites have declined."""
+        cards = self.board.members.listed.cards
+        partners = self._find_partners(name) & {seat for card in cards for seat in card.seats}
+        gone = self.find_stranded_twins()
+        gone.update(*(card.seats for card in cards if card.site in self.board.declines))
+        return bool(partners) and partners <= gone and not self.has_available_partner(name)
+
+    def _find_partners(self, name: str) -> set[str]:
+        receivers = self.outline.receivers
+        return {*receivers[name], *(other for other in receivers if name in receivers[other])}
 
     def list_awaited_participants(self) -> list[str]:
         """Return the participants that must still come online before the first round starts."""
-        seats = self.board.members.confirmed_participants
         running = self.find_running()
         if self._is_enough(running) or self._has_begun():
             return []
-        return sorted((seats.keys() & self.find_awaited_twins()) - running)
+        return sorted(self.find_reachable_twins() - running)
 
     def _is_enough(self, names: set[str]) -> bool:
         """Return whether the first round may start with these participants."""
-        seats = self.board.members.confirmed_participants
         least = self.outline.start_with
-        awaited = seats.keys() & self.find_awaited_twins()
+        awaited = self.find_reachable_twins()
         return names >= awaited or len(names - {CLOUD}) >= (least or math.inf)
 
     def _has_begun(self) -> bool:

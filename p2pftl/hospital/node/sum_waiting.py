@@ -229,6 +229,13 @@ def list_declined_members(presence: PresenceTracker) -> list[str]:
         return []
     if _are_too_few_left(presence):
         return sorted(board.declines)
+    relays = map(presence.find_declined_relays, presence.list_awaited_cards())
+    return sorted(_find_needed_leavers(presence).union(*relays))
+
+
+def _find_needed_leavers(presence: PresenceTracker) -> set[str]:
+    """Return the declined sites whose twins are on the open roster, or link the other twins."""
+    board = presence.board
     releases = _list_releases(presence)
     payers = presence.find_awaited_twins() & releases.keys()
     roster = {name for twin in payers for name in releases[twin].open_sum}
@@ -237,8 +244,7 @@ def list_declined_members(presence: PresenceTracker) -> list[str]:
     cards = presence.list_awaited_cards()
     staying = {name for card in members if card.site not in board.declines for name in card.seats}
     needed.update(_find_broken_links(presence, cards, staying))
-    needed.update(*map(presence.find_declined_relays, cards))
-    return sorted(needed.intersection(board.declines))
+    return needed.intersection(board.declines)
 
 
 def _awaits_only_sum(presence: PresenceTracker) -> bool:
@@ -277,6 +283,7 @@ def _find_wait_for_seals(presence: PresenceTracker) -> SecureSumWaitStatus:
         reason = _explain_site(presence, card)
         # Fixed rounds would be over before a late seal, but cycles take it up.
         is_needed = card.site == presence.board.site or not presence.outline.rounds_per_cycle
+        is_needed &= presence.find_stranded_twins().isdisjoint(card.seats)
         if is_needed and reason and reason not in ("absent", "unconfirmed"):
             awaited[card.site] = reason
         elif is_needed and reason == "absent" and _was_unsealed(presence, card):
@@ -395,23 +402,26 @@ class SecureSumScheduler:
         self._has_asked_finished_twins |= is_due and is_over
         return is_due
 
-    def should_give_up(self, now: float, progress: StatisticsSharingProgress) -> bool:
-        """Return whether a twin should stop waiting for secure aggregation.
+    def should_give_up(self, now: float, progress: StatisticsSharingProgress | None) -> bool:
+        """Return whether a twin should stop waiting for secure aggregation or its partners.
 
         That is so if others have finished, and the twin can no longer obtain a secure sum. A sum
         is also given up if it needs a site that has left and stays offline. The masked values then
         stay in the ledgers, so that the first sum can complete after a later start.
         """
         presence = self._presence
+        outline = presence.outline
+        is_abandoned = not outline.rounds_per_cycle and presence.is_abandoned(self._name)
+        if progress is None:
+            return self._has_waited_enough(now, is_abandoned)
         declined = list_declined_members(presence)
         if progress.status.awaits_scores:
             is_stuck = get_secure_sum_wait_status(presence).loses_scores
         else:
             is_stuck = bool(declined) and self._is_first_sum_stuck(declined)
-        outline = presence.outline
         if outline.secure_sum and not outline.rounds_per_cycle and presence.find_stranded_twins():
             is_stuck |= progress.needs_round or not presence.has_available_partner(self._name)
-        if self._has_waited_enough(now, is_stuck):
+        if self._has_waited_enough(now, is_stuck or is_abandoned):
             return True
         if declined or progress.status.sums or not self._has_asked_finished_twins:
             return False
@@ -451,12 +461,14 @@ class SecureSumScheduler:
         }
         others.discard(board.site)
         is_cut_off = bool(others) and not any(map(board.is_online, others))
-        return not is_cut_off and not all(map(board.is_online, declined))
+        # Except in a private sum, the node of a site that has declined runs no twins.
+        lacks_twins = not presence.outline.has_private_sum and bool(_find_needed_leavers(presence))
+        return not is_cut_off and (lacks_twins or not all(map(board.is_online, declined)))
 
     def _has_waited_enough(self, now: float, is_stuck: bool) -> bool:
         presence = self._presence
         board = presence.board
-        is_restarting = any(
+        is_restarting = presence.outline.has_private_sum and any(
             board.is_online(card.site) and _explain_site(presence, card) == "busy"
             for card in board.members.listed.cards
         )

@@ -183,3 +183,21 @@ def test_decline_before_any_roster_ends_a_fixed_run_only_if_no_sum_is_possible(
     scheduler = SecureSumScheduler("north", PresenceTracker(board, outline))
     progress = StatisticsSharingProgress(release, needs_round=True)
     assert [scheduler.should_give_up(now, progress) for now in (0, 121)] == [False, ends]
+
+
+@pytest.mark.parametrize(
+    ("changes", "declined", "ends"),
+    [
+        (STAR, ("west",), True),
+        (STAR, (), False),
+        (STAR | {"new_studies": 1}, ("west",), False),
+        ({}, ("west",), False),
+    ],
+)
+def test_fixed_run_without_a_sum_ends_only_if_all_partners_have_declined(
+    tmp_path: Path, changes: dict[str, Any], declined: tuple[str, ...], ends: bool
+) -> None:
+    board = hear_statuses(tmp_path, [TwinStatus(state="alone")] * 4, ("west",), declined)
+    outline = OUTLINE.model_copy(update={"new_studies": None, "secure_sum": None} | changes)
+    scheduler = SecureSumScheduler("north", PresenceTracker(board, outline))
+    assert [scheduler.should_give_up(now, None) for now in (0, 121)] == [False, ends]
