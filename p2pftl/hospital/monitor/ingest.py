@@ -49,7 +49,7 @@ from p2pftl.hospital.readers.headers import (
     SitePhantomRule,
 )
 from p2pftl.hospital.readers.irradiation import SeriesSummary
-from p2pftl.scanner.state.device_state import DeviceState
+from p2pftl.scanner.state.device_state import DeviceState, shorten_observation
 from p2pftl.scanner.state.log import DeviceLog, append_log_entries, load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
 
@@ -241,7 +241,9 @@ class DicomIngest:
                 if log is None:
                     log = DeviceLog.create(name, fact.t, source=fact.source)
                 elif fact.entry >= len(log):  # else it was written before a crash
-                    log.append_event(fact.kind, fact.t, fact.source, fact.data)
+                    is_observed = fact.kind == "observed"
+                    data = shorten_observation(log.state, fact.data) if is_observed else fact.data
+                    log.append_event(fact.kind, fact.t, fact.source, data)
             if log is not None:
                 append_log_entries(self.log_path(name), log, since)
                 self.logs[name] = log

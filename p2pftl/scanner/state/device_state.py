@@ -74,6 +74,7 @@ class DeviceState:
         protocols: name of a phantom protocol -> its own values of qa.* and lifecycle.passes;
             empty for a simulated scanner
         failed_protocols: protocols that must pass before the device is trusted again
+        observed_paths: each set of paths that were observed together, by its first entry number
     """
 
     name: str = ""
@@ -84,6 +85,7 @@ class DeviceState:
     wear: TubeConstants = field(default_factory=TubeConstants)
     protocols: Mapping[str, DeviceState] = field(default_factory=dict)
     failed_protocols: frozenset[str] = frozenset()
+    observed_paths: Mapping[int, frozenset[str]] = field(default_factory=dict)
 
     def get_record(self, path: str) -> ValueRecord:
         """Return the scanner value at `path` with its origin, marked "missing" if unset.
@@ -139,6 +141,18 @@ def replay_device_events(facts: Iterable[DeviceEvent]) -> DeviceState:
     return state
 
 
+def shorten_observation(state: DeviceState, data: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the data of an `observed` entry without unchanged values, to the same effect."""
+    values = data["values"]
+    if "health.reason" in values:  # the charts find each day's entry by this path
+        return data
+    changed = {path: value for path, value in values.items() if value != state.get(path)}
+    for number, paths in state.observed_paths.items():
+        if paths == values.keys() and changed != values:
+            return {**data, "values": changed, "like": number}
+    return data
+
+
 # One handler per kind of fact. Braces list the fields of its `data`, and ? marks optional fields.
 
 
@@ -155,9 +169,16 @@ def _apply_created(state: DeviceState, fact: DeviceEvent) -> DeviceState:
 def _apply_observed(state: DeviceState, fact: DeviceEvent) -> DeviceState:
     """Store values observed in a header, a dose report or a simulation.
 
-    Data: {values: {path: value}, quality?}. A value of None was missing at the source.
+    Data: {values: {path: value}, quality?, like?}. A value of None was missing at the source.
+    `like` is the number of an earlier entry, whose other paths were observed to be unchanged.
     """
-    return _set_values(state, fact, fact.data["values"], fact.data.get("quality", "measured"))
+    values = fact.data["values"]
+    known = state.observed_paths
+    if "like" in fact.data:
+        values = {path: state.get(path) for path in known[fact.data["like"]]} | values
+    elif frozenset(values) not in known.values():
+        state = replace(state, observed_paths={**known, state.revision: frozenset(values)})
+    return _set_values(state, fact, values, fact.data.get("quality", "measured"))
 
 
 def _apply_exposed(state: DeviceState, fact: DeviceEvent) -> DeviceState:

@@ -101,6 +101,24 @@ def test_ingest_of_real_dicom_creates_correctly_configured_twin_per_vendor(tmp_p
 # ---------------------------------------------------------------------- counting
 
 
+def test_log_omits_unchanged_values_and_gives_the_same_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def measure_last_study(out: Path) -> int:
+        sizes = []
+        for study, tags in enumerate([{}, {KVP: None}, {}, {}]):
+            take(out, a_series(tmp_path / "in", study=study, hour=f"1{study}0000", tags=tags))
+            sizes.append((out / f"siemens-1{DEVICE_LOG_SUFFIX}").stat().st_size)
+        return sizes[-1] - sizes[-2]
+
+    take(tmp_path / "short", [])
+    shutil.copytree(tmp_path / "short", tmp_path / "full")  # with the same key
+    short = measure_last_study(tmp_path / "short")
+    monkeypatch.setattr(ingest, "shorten_observation", lambda state, data: data)
+    assert short < 2500 < measure_last_study(tmp_path / "full")
+    assert states(tmp_path / "short") == states(tmp_path / "full")
+
+
 def test_ingest_deduplicates_images_across_file_names_and_restarts(
     tmp_path: Path,
 ) -> None:
