@@ -47,7 +47,7 @@ def test_rotation_keeps_a_disc_round_on_oblong_pixels() -> None:
     arrays = [disc.astype(np.int16)], [disc.astype(np.uint8)], np.ones((1, 1), bool)
     cohort = VolumeCohort(*arrays, (1, 3, 1), (40, 400), ("disc",))
     generator = np.random.default_rng(1)
-    batch = sample_patches(cohort, ROWS[:1], (16, 48), 8, 0, False, generator, rotation=180)
+    batch = sample_patches(cohort, np.arange(1), (16, 48), 8, 0, False, generator, rotation=180)
     assert (batch.targets.masks.numpy() == disc).mean() > 0.97
 
 
