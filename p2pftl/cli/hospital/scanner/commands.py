@@ -148,6 +148,8 @@ def show(place: Place, name: AnyName = None, local: Local = False) -> int:
         model = describe_model(state.get("attributes.vendor"), state.get("attributes.model"))
         details = " ".join(filter(None, (model, state.get("config.kernel_group"))))
         line = f"{twin}: {state.lifecycle}, {len(log)} entries"
+        if state.get("qa.status") == "stale":
+            line += ", phantom overdue"
         print_text(f"{line} ({details})" if details else line)
     return 0
 
