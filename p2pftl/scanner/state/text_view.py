@@ -204,6 +204,8 @@ def _describe_fact(kind: str, data: Mapping[str, Any]) -> str:
             return _describe_exam(data["dose"]) + replaces
         case "recounted":
             return f"tube: {data['tube']['exposures']} exposures, {data['tube']['mAs']:g} mAs"
+        case "observed" if "like" in data and not data["values"]:
+            return "no change"
         case "exposed":
             return f"{data['kvp']:g} kV, {data['ma']:g} mA, {data['s']:g} s"
         case "qa" | "past_qa" if "protocol" in data:
