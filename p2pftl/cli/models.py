@@ -245,8 +245,9 @@ def what_if(
     print_text(format_table(report.tabulate_outcomes(result)).rstrip())
     print_text(report.describe_worst_change(result))
     if tolerances := report.tabulate_tolerances(result):
-        print_text(f"Tolerance for {100 * max_flips:g} % of flips; it never widens a QA limit:")
+        print_text(f"Single changes that flip at most {100 * max_flips:g} % of the decisions:")
         print_text(format_table(tolerances).rstrip())
+        print_text(report.explain_tolerances(result))
     for note in report.list_limitations(result):
         print_text(f"note {note}")
     try:

@@ -134,7 +134,7 @@ class _Unlabelled:
         self._path = path
         self._images = choose_preprocessing(model, [path])
         self._level = choose_grouping_level(model, self._images, None)
-        self._notes = [f"found no labels for this model, so all images are used ({reason})"]
+        self._notes = [f"all images are used, without labels ({reason})"]
         self._numbers: dict[str, int] = {}
         self._keys = array("q")  # for each image, the numbers of its case, series and patient
         self._has_patients = True

@@ -81,6 +81,17 @@ def tabulate_tolerances(result: WhatIfResult) -> Table:
     return Table(headings, [*map(_describe_tolerance, result.list_tolerances())])
 
 
+def explain_tolerances(result: WhatIfResult) -> str:
+    """Return the legend of the table of tolerances, with one sentence on each line."""
+    lines = ["Stay within both the model's tolerance and the QA limit."]
+    if result.select("dose"):
+        rise = f"{100 * result.qa_limits.sd_share:g} %"
+        lines.append(f"Doses are shares of the present dose; the QA limit is {rise} more noise.")
+    if not all(one.is_certain for one in result.list_tolerances()):
+        lines.append("A tolerance is uncertain if the interval of its flips reaches higher.")
+    return "\n".join(lines)
+
+
 def list_limitations(result: WhatIfResult) -> Iterator[str]:
     """Yield what a reader must know to judge the figures."""
     if result.patients is None:
