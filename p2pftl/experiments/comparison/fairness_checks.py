@@ -148,7 +148,7 @@ def describe_differences(conditions: FairnessConditions, baseline: FairnessCondi
         differences.append("splits the studies differently")
     if conditions.rounds != baseline.rounds:
         rounds = format_count(conditions.rounds, "round")
-        differences.append(f"does {rounds} instead of {baseline.rounds}")
+        differences.append(f"may do {rounds} instead of {baseline.rounds}")
     if conditions.budget != baseline.budget:
         differences.append(f"has {conditions.budget} instead of {baseline.budget}")
     if conditions.closed_form_head != baseline.closed_form_head:

@@ -55,7 +55,7 @@ def test_fairness_check_ignores_differences_in_federation_method(
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        (["rounds=5"], ["does 5 rounds instead of 3"]),
+        (["rounds=5"], ["may do 5 rounds instead of 3"]),
         (
             ["training.epochs=2"],
             [

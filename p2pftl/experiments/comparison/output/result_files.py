@@ -70,7 +70,7 @@ def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Ite
         yield from _indent(tables.build_metric_table(results, key))
     yield f"scored: {results.describe_scope(lead.key)}"
     if results.unequal_variants:
-        yield "* not under the same conditions as the baseline: see Fairness checks"
+        yield "* not under the same conditions as the baseline: see Fairness checks in the report"
     yield from (
         describe_gap_to_pooled(*item) for item in results.compute_closed_gap_fractions().items()
     )
