@@ -298,6 +298,7 @@ def test_watch_once_exits_with_1_while_scanner_is_quarantined(tmp_path: Path) ->
         phantom(folder, day)
     assert watch_once()[0] == watch_once()[0] == 0
     assert read_kinds(file) == ["quarantined", "verifying", "ok", "stale"]  # 2024 is long ago
+    assert "overdue" in run_twin_command("show", out)[1]
     assert SECRET not in file.read_text()
 
 
