@@ -134,6 +134,8 @@ def run_what_if(model: TrainedModel, path: Path, options: WhatIfOptions) -> What
         window = options.hu_window or data.hu_window or trained_window
         if window and trained_window and tuple(window) != tuple(trained_window):
             notes.append("the pictures show another CT window than those of training")
+        if model.card["synthetic"] and not data.is_synthetic:
+            notes.append("the model was trained on synthetic CT, and is not for real patients")
         trials = _list_trials(options, window)
         with_previews = data.is_synthetic or options.previews
         before = _predict(model, data)

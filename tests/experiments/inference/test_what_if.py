@@ -120,6 +120,13 @@ def test_page_shows_real_images_only_on_request(train, root, tmp_path, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("source", ["synthetic", "dicom"])
+def test_page_names_synthetic_training_data(train, root, tmp_path, source):
+    what_if(train(source), root / "dicom", dose=[0.5], out=tmp_path / "w")
+    assert ("on synthetic CT" in (tmp_path / "w.html").read_text()) == (source == "synthetic")
+
+
+@pytest.mark.slow
 def test_sweep_notes_impossible_changes_but_asking_for_them_is_refused(train, root, tmp_path):
     model = p2pftl.load_model(train("pictures"))
     assert {*model.what_if(root / "png", out=tmp_path / "w").setting} == {"", "hu_offset"}
