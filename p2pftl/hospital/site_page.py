@@ -15,7 +15,12 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.hospital import site_content as content
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.monitor import watch_pages
-from p2pftl.hospital.monitor.watch_pages import MAX_PAUSE_S, MAX_WRITING_SHARE, MIN_PAUSE_S
+from p2pftl.hospital.monitor.watch_pages import (
+    MAX_PAUSE_S,
+    MAX_WRITING_SHARE,
+    MIN_PAUSE_S,
+    RELOAD_S,
+)
 from p2pftl.hospital.node.view import NetworkView
 from p2pftl.hospital.pacs.overview import SiteOverview, read_overview
 from p2pftl.hospital.privacy.budget import describe_budget_limit
@@ -96,8 +101,10 @@ class SitePage:
                 self._renew_at = start + MAX_PAUSE_S
             finally:
                 # Pause longer after a slow write, to limit the fraction of time spent on the page.
-                pause = (self._clock() - start) / MAX_WRITING_SHARE
-                self._pause_until = start + min(MAX_PAUSE_S, max(MIN_PAUSE_S, pause))
+                # Writes are slowest when most happens, so a change waits for one reload at most.
+                end = self._clock()
+                pause = max(MIN_PAUSE_S, (end - start) / MAX_WRITING_SHARE)
+                self._pause_until = min(start + pause, end + RELOAD_S)
 
     def _render(self, view: NetworkView, log: Sequence[LogLine], ends: date, is_last: bool) -> str:
         config = self._site.config

@@ -24,7 +24,7 @@ from p2pftl.data.sources.dicom import Dicom
 from p2pftl.hospital import site_page
 from p2pftl.hospital.membership import certificates
 from p2pftl.hospital.membership.site import Site, create_site
-from p2pftl.hospital.monitor.watch_pages import MAX_PAUSE_S, MIN_PAUSE_S
+from p2pftl.hospital.monitor.watch_pages import MAX_PAUSE_S, MIN_PAUSE_S, RELOAD_S
 from p2pftl.hospital.network.status import TwinStatus
 from p2pftl.hospital.node.status_accumulator import StatusAccumulator
 from p2pftl.hospital.node.view import NetworkView, SiteView, serve_metrics
@@ -394,3 +394,19 @@ def test_certificate_alert_begins_30_days_before_expiry(
             list_raised(change_pacs(site_with_page.site, tls=tls), days) for days in (9, 11, 41)
         ]
         assert found == [[], [("certificate", "warn")], [("certificate", "bad")]]
+
+
+def test_change_after_a_slow_drawing_waits_for_one_reload_at_most(
+    site_with_page: SiteWithPage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def draw_slowly(figure: Figure) -> str:
+        site_with_page.now += 40
+        return ""
+
+    monkeypatch.setattr(Figure, "to_html", draw_slowly)
+    for t in (1, 2):
+        add_model(site_with_page.store, t, 0.5, 0.5)
+    assert site_with_page.show()
+    site_with_page.store.count_outcome("broken", 4321)
+    assert not site_with_page.show(after=RELOAD_S - 1)
+    assert "4,321" in site_with_page.show(after=1)
