@@ -19,13 +19,21 @@ from p2pftl.hospital.membership.federation_file import ENDLESS_ROUNDS, ScenarioS
 from p2pftl.hospital.membership.records import Signed
 from p2pftl.hospital.membership.site import create_site
 from p2pftl.hospital.network.peer_server import MIN_SWAP_PAUSE
-from p2pftl.hospital.network.status import RelayedStatus, SiteStatus, StatusBoard, Swap, TwinStatus
+from p2pftl.hospital.network.status import (
+    RelayedStatus,
+    SiteStatus,
+    StatisticsSharingStatus,
+    StatusBoard,
+    Swap,
+    TwinStatus,
+)
 from p2pftl.hospital.node import driver
 from p2pftl.hospital.node.cycles import CyclePlanner
 from p2pftl.hospital.node.host import Host
 from p2pftl.hospital.node.node import Node
 from p2pftl.hospital.node.presence import PresenceTracker
 from p2pftl.hospital.node.remote_events import RemoteEventFeed
+from p2pftl.hospital.node.sum_waiting import StatisticsSharingProgress
 from p2pftl.policies.pace import Synchronous
 from tests.support.hospital.nodes import FINGERPRINT, LiveToy, Sites, wait_until
 from tests.support.hospital.peer_requests import ask
@@ -359,3 +367,35 @@ def test_absent_peer_with_flapping_status_is_reported_once(tmp_path: Path) -> No
     with ThreadPoolExecutor(1) as pool:
         asyncio.run(cycles.make_node("ct-01", pool).run(watch))
     assert len(cycles.live.of(events.IncidentBegan)) == 1
+
+
+@pytest.mark.usefixtures("_look_often")
+def test_seal_found_just_before_a_round_is_published_before_the_data_load(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cycles = Cycles(tmp_path, 1)
+    sealed: set[str] = set()
+    published = []
+    ready = StatisticsSharingStatus(cohort="ready")
+    unsealed = StatisticsSharingStatus(cohort="unsealed")
+
+    def report_sharing_progress(host: Host) -> StatisticsSharingProgress:
+        return StatisticsSharingProgress(ready if host.name in sealed else unsealed)
+
+    def poll_for_work(host: Host) -> tuple[bool, str]:
+        if cycles.live.nodes[host.name].presence.has_available_partner(host.name):
+            sealed.add(host.name)
+        return host.name in sealed, ""
+
+    def begin_round(host: Host, begins_cycle: bool) -> None:
+        published.append(cycles.live.nodes[host.name].drivers[host.name].get_status().release)
+
+    async def run() -> None:
+        async with cycles.run("ct-01"), cycles.run("ct-02"):
+            await wait_until(lambda: bool(published))
+
+    for method in (report_sharing_progress, poll_for_work, begin_round):
+        monkeypatch.setattr(Host, method.__name__, method)
+    asyncio.run(run())
+    assert published[0] == ready
+    assert any("preparing" in notice.text for notice in cycles.live.of(events.Notice))

@@ -262,6 +262,9 @@ class ParticipantDriver:
         """Fetch the twin's progress in sharing its statistics, and publish any change at once."""
         release = await self._wait_for_disk(lambda: self.host.call(Host.report_sharing_progress))
         if release and release.status != self._release:
+            was_unsealed = self._release and self._release.cohort == "unsealed"
+            if was_unsealed and release.status.cohort == "ready":
+                self._record_notice(f"{self.name} is sealed, and is preparing its data", "info")
             self._release = release.status
             self.node.client.urgent.notify()
         return release
@@ -303,6 +306,9 @@ class ParticipantDriver:
             is_in_time = all(other.round <= completed for other in others)
         if not self._check_partners():
             return False
+        if release and release.status.cohort in ("unsealed", "empty"):
+            # The poll may have found a newer seal, and the status stays until the round ends.
+            await self._follow_release()
         # Updates sent to partners that are ahead are lost, so a late twin's data still count as
         # new.
         begins_cycle = is_in_time and not completed % (cycle or 1)
