@@ -313,7 +313,7 @@ def list_model_alerts(overview: SiteOverview, now: float) -> Iterator[OperatorAl
     for name, twin in overview.twins.items():
         stop = twin.stops[-1] if twin.stops else None
         if stop and not twin.serving:
-            advice = f"Model {stop.hash} {stop.why}. Then correct the labels, or pin another model:"
+            advice = f"Model {stop.hash} {stop.why}. To see which models you can pin, run:"
             yield OperatorAlert(
                 "bad", f"{name} has stopped answering", advice, "p2pftl site models"
             )

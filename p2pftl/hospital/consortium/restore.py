@@ -17,6 +17,7 @@ from p2pftl.hospital.ledger.restore_hold import mark_as_original
 from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.network.spool import delete_unsent_messages
+from p2pftl.hospital.pacs.models import explain_promotion_blocker, list_stops
 from p2pftl.hospital.pacs.store import RESTART_EXPIRY
 from p2pftl.hospital.privacy.budget import plan_statistics_privacy_cost
 from p2pftl.hospital.privacy.twin_ledger import TrainingPatients, TwinLedger
@@ -41,6 +42,15 @@ def describe_ledger(site: Site) -> Iterator[str]:
             facts.append("declined")
         facts.append(f"members {', '.join(consent.load_members().cards)}")
         yield f"{consent.terms.folder_name}: {'; '.join(facts)}"
+        yield from _describe_stops(replace(site, experiment=key))
+
+
+def _describe_stops(site: Site) -> Iterator[str]:
+    for twin in site.config.scanners:
+        with closing(site.open_store()) as store:
+            for stop in list_stops(store, twin):
+                why = explain_promotion_blocker(store, twin, stop["hash"])
+                yield f"{twin}: model {stop['hash']} stays stopped, as it {why}"
 
 
 def enter_lost_release(experiment: SiteExperiment) -> Iterator[str]:

@@ -42,6 +42,8 @@ from p2pftl.simulation.interfaces import TorchProcessRunner
 
 KEPT_MODELS = 3
 """Number of newest models, and of previously served models, that are kept for each twin."""
+# Deleting the contradicting labels must not lift a stop, but a few withdrawals must not prevent it.
+RELABELLED_SHARE = 0.9
 _INPUT_KEYS = ("unit", "window", "size", "slices", "spacing")
 _OF_TWIN = "experiment = this_experiment() AND twin = ?"
 _MEASURED = f"""
@@ -50,6 +52,10 @@ AND (score IS NOT NULL OR verdict = 'chance') AND verdicts.patients >= ?"""
 _AWAITING_MASKS = f"""
 SELECT DISTINCT model FROM predictions JOIN answers USING (uid) JOIN series ON key = answers.series
 WHERE {_OF_TWIN} AND kind = 'masks' AND masks = '' AND series.state = 'complete'"""
+_ANSWERED_PATIENTS = f"""
+SELECT DISTINCT patient FROM predictions JOIN answers USING (uid)
+JOIN series ON key = answers.series
+WHERE {_OF_TWIN} AND answers.state = 'sent' AND created BETWEEN ? AND ?"""
 
 _offer_lock = threading.Lock()  # twins share the files of frozen layers
 
@@ -145,6 +151,13 @@ def explain_promotion_blocker(store: StudyStore, twin: str, hash: str) -> str:
     if stop := _get_stop(store, twin, hash):
         patients = format_count(stop["patients"], "answered patient")
         fix = "check those labels, the scanner, and the answers in the PACS"
+        known = store.query(_ANSWERED_PATIENTS, twin, stop["first"], stop["last"])
+        if len(known) < RELABELLED_SHARE * stop["patients"]:
+            fix = (
+                "corrected labels cannot lift this stop, because a restore or a deletion has"
+                " removed those answers, so choose another model with p2pftl site pin HASH, if"
+                " need be after the twin has learnt from new studies"
+            )
         return f"is at chance by the later labels of {patients} ({stop['reason']}); {fix}"
     row = _get_verdict(store, twin, hash)
     if row is None or row["verdict"] == "better":

@@ -15,7 +15,7 @@ from pydicom.dataset import Dataset
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.hospital import retention
 from p2pftl.hospital.consortium.experiments import find_experiment, select_experiment
-from p2pftl.hospital.consortium.restore import end_hold
+from p2pftl.hospital.consortium.restore import describe_ledger, end_hold
 from p2pftl.hospital.consortium.sealing import list_cohorts
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal
 from p2pftl.hospital.membership.site import Site, open_site
@@ -355,3 +355,10 @@ def test_closed_exams_shrink_to_their_loads_and_keep_the_newest_dose(tmp_path: P
         assert len(exams) == 3
         assert sorted(load for exam in exams for load in exam["loads"]) == loads
         assert [exam["dose"] for exam in store.newest_exams(TWIN)] == [{"ctdi": 19}]
+
+
+def test_confirming_a_restore_names_the_stopped_model_and_the_way_out(hospital: Hospital) -> None:
+    sql = "INSERT INTO stops VALUES (?, 'abc123', 3, 1, 2, 20, '', 1, 0, this_experiment())"
+    hospital.bench.store.query(sql, TWIN)
+    (line,) = (one for one in describe_ledger(open_site(hospital.site.folder)) if "abc123" in one)
+    assert "site pin" in line

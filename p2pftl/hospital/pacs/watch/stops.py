@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from p2pftl.hospital.pacs.models import (
+    RELABELLED_SHARE,
     explain_promotion_blocker,
     get_serving_model,
     is_at_chance,
@@ -25,8 +26,6 @@ from p2pftl.hospital.pacs.watch.windows import (
     score_answers,
 )
 
-# Deleting the contradicting labels must not lift a stop, but a few withdrawals must not prevent it.
-RELABELLED_SHARE = 0.9
 MIN_SHARE_OF_FAILURE = 0.25  # of the answers in a failing window, to stop an earlier model too
 
 

@@ -17,7 +17,13 @@ from p2pftl.core.errors import UsageError
 from p2pftl.data.sources.boxes import DicomBoxes
 from p2pftl.hospital.pacs.intake.labels import LabelWatcher
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
-from p2pftl.hospital.pacs.models import get_serving_model, is_at_chance, pin_model, serve_model
+from p2pftl.hospital.pacs.models import (
+    explain_promotion_blocker,
+    get_serving_model,
+    is_at_chance,
+    pin_model,
+    serve_model,
+)
 from p2pftl.hospital.pacs.site_link import LiveScannerLink
 from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.hospital.pacs.training_data import select_series
@@ -301,9 +307,11 @@ def test_restored_index_keeps_a_stop_unless_it_was_lifted(
         serve_model(store, TWIN, "bad", is_pinned=True)
         send(store, "bad", range(40))
         label(logged, range(40), agrees=False)
+        assert "site pin" not in explain_promotion_blocker(store, TWIN, "bad")
         label(logged, range(40), agrees=is_lifted)
     (store.folder / "index.sqlite").write_bytes(backup)
     with closing(site.open_store()) as store:
         AnswerWatch(store, TWIN, logged.say).judge(2000.0)
         assert get_serving_model(store, TWIN)[0] == (in_backup if is_lifted else "")
         assert is_at_chance(store, TWIN, "bad") != is_lifted
+        assert ("site pin" in explain_promotion_blocker(store, TWIN, "bad")) != is_lifted
