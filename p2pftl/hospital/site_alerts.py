@@ -12,6 +12,7 @@ from typing import NamedTuple
 from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.hospital.membership.consent import list_consents
+from p2pftl.hospital.membership.decisions import DecisionStore
 from p2pftl.hospital.membership.site import Site, SiteTwin
 from p2pftl.hospital.monitor.watch_pages import format_local_time
 from p2pftl.hospital.node.view import NetworkView
@@ -21,7 +22,8 @@ from p2pftl.hospital.pacs.intake.outcomes import OUTCOMES
 from p2pftl.hospital.pacs.overview import RECENT_S, PacsResultCounts, SiteOverview, read_overview
 from p2pftl.hospital.pacs.settings import DicomTls, PacsSettings
 from p2pftl.hospital.pacs.store import PACS_FOLDER, StudyStore
-from p2pftl.hospital.pacs.training_data import count_ambiguous_labels
+from p2pftl.hospital.pacs.training_data import count_ambiguous_labels, select_series
+from p2pftl.hospital.privacy.sealed_cohort import get_sealed_data_hashes
 from p2pftl.hospital.site_content import LOST_ANSWERS, format_lifecycle
 from p2pftl.reporting.results.formatting import format_bytes, format_sentence
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
@@ -110,7 +112,7 @@ def _list_store_alerts(
         title = "Series have waited over an hour for the model"
         answers.append(OperatorAlert("warn", title, "If this lasts, the log says why."))
     return {
-        "disk": [*_list_expiry_alerts(store, settings), *_list_unsealed_alerts(site, store, now)],
+        "disk": [*_list_expiry_alerts(site, store, now)],
         "intake": [
             *_list_intake_alerts(store, settings, now),
             *_list_accession_alerts(store, twins),
@@ -152,21 +154,46 @@ def _list_space_alerts(
         yield OperatorAlert("warn", f"The disk has only {format_bytes(free)} free", advice)
 
 
-def _list_expiry_alerts(store: StudyStore, settings: PacsSettings) -> Iterator[OperatorAlert]:
+def _list_expiry_alerts(site: Site, store: StudyStore, now: float) -> Iterator[OperatorAlert]:
+    settings = site.config.pacs
+    assert settings is not None
     if store.query("SELECT 1 FROM problems WHERE name = 'expiry'"):
         yield OperatorAlert("bad", "Unused images cannot be deleted", "The log says why.")
-    count, ended = store.query("SELECT count(ended), min(ended) FROM uses")[0]
-    if count:
-        when = format_local_time(ended + settings.expiry_days * SECONDS_PER_DAY)
+    ended = {row[0]: row[1] for row in store.query("SELECT * FROM uses WHERE ended IS NOT NULL")}
+    # Until the first seal every labelled series counts as used, even if that seal then misses it.
+    unsealed = _find_series_outside_seal(site, store) if ended else set()
+    missed = [ended.pop(key) for key in unsealed & ended.keys()]
+    if count := len(ended):
+        when = format_local_time(min(ended.values()) + settings.expiry_days * SECONDS_PER_DAY)
         advice = (
             f"They expire from {when}. To keep them, restore their labels, seal or reuse them, or"
             " raise pacs.unused_days."
         )
         yield OperatorAlert("warn", f"Series that no cohort uses any longer: {count:,}", advice)
+    yield from _list_unsealed_alerts(site, store, now, missed)
 
 
-def _list_unsealed_alerts(site: Site, store: StudyStore, now: float) -> Iterator[OperatorAlert]:
-    """Yield an alert when series that a further seal could use have half their time left."""
+def _find_series_outside_seal(site: Site, store: StudyStore) -> set[str]:
+    """Return the keys of the usable, labelled series that a fixed seal leaves out."""
+    seal = DecisionStore(site.folder, site.experiment).read_cohort_seal()
+    return {
+        one.key
+        for twin in site.config.scanners
+        if (sealed := get_sealed_data_hashes(seal, twin))
+        for one in select_series(store, twin, by_mask=False, is_private=True)
+        if one.digest not in sealed
+    }
+
+
+def _list_unsealed_alerts(
+    site: Site, store: StudyStore, now: float, missed: list[float]
+) -> Iterator[OperatorAlert]:
+    """Yield an alert when series that a further seal could use have half their time left.
+
+    Args:
+        missed: for each series that a seal has left out, the POSIX time since which it is unused.
+            These are reported at once.
+    """
     assert site.config.pacs is not None
     keep_s = site.config.pacs.expiry_days * SECONDS_PER_DAY
     rows = store.query(_UNSEALED, now - keep_s / 2)
@@ -176,10 +203,16 @@ def _list_unsealed_alerts(site: Site, store: StudyStore, now: float) -> Iterator
         for twin, arrived, acquired in rows
         if twin in learners and not store.get_scanner_status(twin).was_quarantined(acquired)
     ]
-    if times and any(one.terms.outline.new_studies for one in list_consents(site)[-1:]):
-        title = f"Labelled series that are not sealed: {len(times):,}"
-        advice = f"They expire from {format_local_time(min(times) + keep_s)}. To keep them, run:"
-        yield OperatorAlert("warn", title, advice, "p2pftl site seal")
+    can_seal_again = any(one.terms.outline.new_studies for one in list_consents(site)[-1:])
+    times = times + missed if can_seal_again else missed
+    if not times:
+        return
+    title = f"Labelled series that are not sealed: {len(times):,}"
+    advice = f"They expire from {format_local_time(min(times) + keep_s)}. To keep them,"
+    if can_seal_again:
+        yield OperatorAlert("warn", title, f"{advice} run:", "p2pftl site seal")
+    else:
+        yield OperatorAlert("warn", title, f"{advice} raise pacs.unused_days.")
 
 
 def _list_intake_alerts(

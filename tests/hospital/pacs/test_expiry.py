@@ -362,3 +362,20 @@ def test_confirming_a_restore_names_the_stopped_model_and_the_way_out(hospital: 
     hospital.bench.store.query(sql, TWIN)
     (line,) = (one for one in describe_ledger(open_site(hospital.site.folder)) if "abc123" in one)
     assert "site pin" in line
+
+
+def test_series_that_the_first_seal_missed_is_reported_as_unsealed(hospital: Hospital) -> None:
+    def list_commands() -> list[str]:
+        hospital.count_after(0)
+        alerts = list_alerts(hospital.site, None, time.time())["disk"]
+        return [alert.command for alert in alerts if "expire" in alert.advice]
+
+    hospital.receive(0, is_labelled=True)
+    (sealed,) = select_series(hospital.bench.store, TWIN, by_mask=False)
+    hospital.receive(1, is_labelled=True)
+    assert not list_commands()
+    seal = Seal(digests={TWIN: frozenset({sealed.digest})})
+    DecisionStore(hospital.site.folder, hospital.site.experiment).record_cohort_seal(seal)
+    assert list_commands() == ["p2pftl site seal"]
+    hospital.bench.store.query("DELETE FROM labels WHERE key = ?", sealed.study)
+    assert list_commands() == ["", "p2pftl site seal"]
