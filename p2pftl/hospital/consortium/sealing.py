@@ -26,6 +26,7 @@ from p2pftl.hospital.pacs.expiry import mark_as_used
 from p2pftl.hospital.pacs.pull_problems import describe_pull_problems
 from p2pftl.hospital.pacs.training_data import (
     check_accessions_are_unique,
+    describe_unusable_studies,
     has_unfinished_pull,
     select_series,
 )
@@ -234,10 +235,9 @@ def _list_received_cohort(
                 is_private=True,
             )
             mark_as_used(store, (one.key for one in series))
+            left_out = describe_unusable_studies(store, name, series)
         if purpose == "seal":
             check_accessions_are_unique(store, name)
-        sql = "SELECT study FROM cohort WHERE twin = ? AND state != 'unselected'"
-        unusable = {row[0] for row in store.query(sql, name)} - {one.study for one in series}
         # The running twin lists its series through a temporary table too, so use another one.
         with tempfile.TemporaryDirectory(dir=store.folder) as folder:
             table = str(Path(folder, "cohort.csv"))
@@ -246,11 +246,7 @@ def _list_received_cohort(
             studies = list_received_studies(scenario, site, name, series, keep=False)
     if purpose == "seal":
         check_private_cohort(site, scenario, studies.catalogue)
-    notes = list(studies.notes)
-    if unusable:
-        reasons = "no label, no PatientID, missing slices, a quarantine or expired images"
-        notes.append(f"studies left out for {reasons}: {len(unusable):,}")
-    catalogue = replace(studies.catalogue, notes=tuple(notes))
+    catalogue = replace(studies.catalogue, notes=(*studies.notes, *left_out))
     cohort = build_site_federation(scenario, catalogue, {name: studies.shard})
     return cohort, frozenset(one.digest for one in series)
 

@@ -6,7 +6,7 @@ import csv
 import hashlib
 import io
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -47,6 +47,16 @@ _AMBIGUOUS = f"""
 SELECT 1 FROM labelled WHERE {_USABLE} AND label IS NOT own_label AND owner NOT IN (
     SELECT key FROM label_details WHERE keyword = 'PatientID' AND experiment = this_experiment()
 )"""
+_OBSTACLES = """
+SELECT study, acquired, CASE
+    WHEN key IN contradicted THEN 'a line that names another patient'
+    WHEN own_label IS NULL AND key NOT IN (SELECT series FROM own_masks) THEN ''
+    WHEN state = 'expired' THEN 'expired images'
+    WHEN state = 'open' THEN 'images that still arrive'
+    WHEN state = 'monitoring' THEN 'slices at one position'
+    WHEN state != 'complete' THEN 'missing slices'
+    ELSE 'no PatientID'
+END FROM labelled WHERE twin = ? AND state != 'unselected' ORDER BY arrived DESC"""
 _MASKS = "SELECT series, key FROM own_masks LEFT JOIN mask_times USING (key) ORDER BY made, arrived"
 
 
@@ -127,6 +137,28 @@ def select_series(
         if (label := row["label"] or masks.get(row["key"]))
         and not scanner.was_quarantined(row["acquired"])
     ]
+
+
+def describe_unusable_studies(
+    store: StudyStore, twin: str, usable: Sequence[LabelledSeries]
+) -> list[str]:
+    """Return notes that count, by cause, a twin's studies that `select_series` has left out.
+
+    A study counts once, with the cause of its newest labelled series. Call both functions in one
+    transaction.
+    """
+    scanner = store.get_scanner_status(twin)
+    kept = {one.study for one in usable}
+    causes: dict[str, str] = {}
+    for study, acquired, cause in store.query(_OBSTACLES, twin):
+        if study not in kept and not causes.get(study):
+            causes[study] = "a quarantine" if cause and scanner.was_quarantined(acquired) else cause
+    counts = Counter(causes.values())
+    unlabelled = counts.pop("", 0)
+    notes = [f"labelled studies left out for {cause}: {n:,}" for cause, n in sorted(counts.items())]
+    if unlabelled:
+        notes.append(f"studies left out for no label: {unlabelled:,}")
+    return notes
 
 
 def count_ambiguous_labels(store: StudyStore, twin: str) -> int:

@@ -379,3 +379,17 @@ def test_series_that_the_first_seal_missed_is_reported_as_unsealed(hospital: Hos
     assert list_commands() == ["p2pftl site seal"]
     hospital.bench.store.query("DELETE FROM labels WHERE key = ?", sealed.study)
     assert list_commands() == ["", "p2pftl site seal"]
+
+
+def test_seal_counts_lost_labelled_studies_by_cause(hospital: Hospital) -> None:
+    for study in range(5):
+        hospital.receive(study)
+    hospital.count_after(11)
+    for study in range(2):
+        hospital.label(make_series(study=study))
+    hospital.receive(5, is_labelled=True)
+    hospital.bench.store.query("UPDATE series SET state = 'incomplete' WHERE state = 'complete'")
+    hospital.receive(6, is_labelled=True)
+    cohorts, _ = list_cohorts(find_experiment(hospital.site, None), "seal")
+    counts = [note.partition("left out for ")[2] for note in cohorts[TWIN].catalogue.notes]
+    assert [*filter(None, counts)] == ["expired images: 2", "missing slices: 1", "no label: 3"]
