@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -143,3 +144,24 @@ def test_label_is_unused_while_its_line_names_another_patient(
             write_table(bench, path, f"{key},{column},label\n{line}\n")
             assert len(select_series(bench.store, TWIN, by_mask=False)) == usable
             assert read_overview(bench.store, [TWIN], 0).contradicted == 1 - usable
+
+
+@pytest.mark.parametrize(
+    ("text", "added"),
+    [
+        ("PatientID,label\n123.0,1\n124.0,1\n", "X9,1"),
+        ("AccessionNumber,label\n123.0,1\n1e+05,2.0\n", "X9,1"),
+        ("AccessionNumber,PatientID,label\nA,123.0,1\nB,124.0,1\n", "C,X9,1"),
+        ("PatientID,label\nA,1.0\nB,2.0\n", "C,unsure"),
+        ("PatientID,class_id,class_name\nA,7,other\nB,7,other\n", f"C,{'9' * 50},1"),
+    ],
+)
+def test_added_line_changes_no_other_label(tmp_path: Path, text: str, added: str) -> None:
+    path = tmp_path / "labels.csv"
+    source = replace(SOURCE, classes=("1", "2.0", "other"))
+    with open_bench(tmp_path, source, labels=path) as bench:
+        labels = write_table(bench, path, text)
+        details = {*map(tuple, bench.store.query("SELECT * FROM label_details"))}
+        assert len(labels) == 2
+        assert labels.items() <= write_table(bench, path, text + added).items()
+        assert details <= {*map(tuple, bench.store.query("SELECT * FROM label_details"))}

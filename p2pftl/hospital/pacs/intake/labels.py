@@ -55,7 +55,7 @@ class LabelWatcher:
         if stamp == self._read or abs(now - self._since) < SETTLE_S:
             return
         try:
-            table = read_table(str(self._path))
+            table = _read_lines_alone(self._path)
             manifest = _parse_label_table(table, self._source)
             labels = self._parse(manifest, store)
         except DataError as problem:
@@ -101,6 +101,13 @@ class LabelWatcher:
             for row, own in cells
             if own and any(own.values())
         }
+
+
+def _read_lines_alone(path: Path) -> Table:
+    """Read a table so that no line changes how another patient's ID or label is read."""
+    table = read_table(str(path))
+    lines = ((n, cells | table.select_lines([n]).lines[0][1]) for n, cells in table.lines)
+    return replace(table, lines=tuple(lines))
 
 
 def _pseudonymize_row(row: ManifestRow, manifest: Manifest, store: StudyStore) -> str:
