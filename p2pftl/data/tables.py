@@ -192,6 +192,14 @@ def read_only_sealed_lines(is_sealed: LineTest) -> Iterator[None]:
         _is_sealed.reset(token)
 
 
+def check_header_is_sealed(name: str) -> None:
+    """Raise E334 if, inside `read_only_sealed_lines`, all lines of a table would be read."""
+    if _select_sealed_lines(_read_bytes(name), name) is None:
+        problem = "the table's first line has changed after the seal"
+        fix = "restore the sealed columns, or run p2pftl site seal again"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=fix)
+
+
 def _select_sealed_lines(raw: bytes, name: str) -> tuple[str, tuple[DataWarning, ...]] | None:
     """Return a table's text with its unsealed lines emptied, or None if it is not sealed."""
     if (is_sealed := _is_sealed.get()) is None:

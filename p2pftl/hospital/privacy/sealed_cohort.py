@@ -20,7 +20,12 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Sample, Shard
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.manifest import list_table_paths
-from p2pftl.data.tables import TABLE_SUFFIXES, list_written_lines, read_only_sealed_lines
+from p2pftl.data.tables import (
+    TABLE_SUFFIXES,
+    check_header_is_sealed,
+    list_written_lines,
+    read_only_sealed_lines,
+)
 from p2pftl.hospital.holdout import list_site_samples
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal, SealedFiles
 from p2pftl.hospital.membership.site import Site
@@ -120,6 +125,9 @@ def list_sealed_input(source: DataSource, seed: int, site: Site, twin: str) -> C
 
     A new line could change how the whole table is read. A new DICOM file could join the line of a
     sealed patient, which it finds by its folder or header.
+
+    Raises:
+        DataError: E334 if a table's header has changed, or any error of reading the data
     """
     sealed = DecisionStore(site.folder, site.experiment).read_sealed_files()
     if sealed and twin in sealed.paths and isinstance(source, DicomSource):
@@ -129,14 +137,21 @@ def list_sealed_input(source: DataSource, seed: int, site: Site, twin: str) -> C
     lines = sealed.lines.get(twin, ()) if sealed else ()
     secret = site.secret
     with read_only_sealed_lines(lambda cells: _hash_line(secret, cells) in lines):
+        if lines:
+            for table in _list_tables(site, twin):
+                check_header_is_sealed(table)
         return list_site_samples(source, seed)
 
 
-def _hash_table_lines(site: Site, twin: str) -> frozenset[bytes]:
+def _list_tables(site: Site, twin: str) -> list[str]:
     settings = site.config.twins[twin]
     others = filter(None, (settings.path, settings.boxes))
     tables = [settings.manifest, *(one for one in others if one.lower().endswith(TABLE_SUFFIXES))]
-    lines = (cells for table in filter(None, tables) for cells in list_written_lines(table))
+    return [*filter(None, tables)]
+
+
+def _hash_table_lines(site: Site, twin: str) -> frozenset[bytes]:
+    lines = (cells for table in _list_tables(site, twin) for cells in list_written_lines(table))
     return frozenset(map(partial(_hash_line, site.secret), lines))
 
 

@@ -122,3 +122,19 @@ def test_open_quote_in_last_column_removes_no_later_labels(tmp_path: Path, note:
     with pytest.raises(DataError, match="E334") as failure:
         read_table(str(file))
     assert failure.value.where == f"{file}:2"
+
+
+@pytest.mark.slow
+def test_table_with_a_new_header_is_refused_until_the_next_seal(tmp_path: Path) -> None:
+    home = tmp_path / "north"
+    scans = [make_scans(person)[0] for person in range(1, 7)]
+    data = write_cohort(home / "ct", "picture table", scans) | {"test": 1e-9, "validation": 1e-9}
+    experiment = seal_folder(home, data)
+    table = home / "ct/table.csv"
+    table.write_text(table.read_text().replace("split", "subset", 1))
+    with pytest.raises(DataError, match="E334"):
+        list_cohorts(experiment, "run")
+    command(home, "site", "withdraw", "2")
+    command(home, "site", "seal", "--yes")
+    cohorts, _ = list_cohorts(experiment, "run")
+    assert len({one.patient for one in cohorts["ct-01"].catalogue.samples}) == 5
