@@ -754,3 +754,4 @@ def print_table(table: "Table", *, stderr: bool = False) -> None:
 
     console = TerminalConsole(stderr=stderr)
     console.file.write(format_table(table, console))
+    console.file.flush()  # in a pipe, a later error must not overtake the table
