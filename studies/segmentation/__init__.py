@@ -58,7 +58,9 @@ def build_tables(results: Results) -> dict[str, Table]:
     by_seed = zip(SEEDS, starter["dice"]["seeds"], starter["structures"], strict=False)
     seeds = [[str(seed), *(f"{100 * x:.1f}" for x in (mean, *own))] for seed, mean, own in by_seed]
     tuning = [[METHODS[name], *format_search(own)] for name, own in results["tuning"].items()]
+    atlas = [[name, f"{100 * own['dice']:.1f}"] for name, own in results["atlas"].items()]
     return {
+        "atlas": Table(["data", ">Dice of the atlas"], atlas),
         **{key: tabulate_methods(results[key]) for key in SETTINGS},
         "starter": Table(["seed", ">mean", *(f">{organ}" for organ in ORGANS)], seeds),
         "tuning": Table(["method", "learning rates (Dice)", ">chosen"], tuning),

@@ -20,6 +20,7 @@ from p2pftl.scenario.starters.template import write_starter_scenario
 from studies.grid import Grid, summarize_search
 from studies.measure import compare_estimates
 from studies.segmentation import ORGANS, SEEDS
+from studies.segmentation.atlas import measure_atlas
 from studies.study import Results, Variants
 from studies.tables import read_manifest, write_table
 
@@ -46,6 +47,9 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     rates = {name: search["best"] for name, search in tuning.items()}
     results["tumours"] = compare(list_variants(tumours, rates), seeds, out / "tumours")
     results["sites"] = compare(list_variants(sites, rates), SEEDS[:1], out / "sites")
+    results["atlas"] = {
+        name: {"dice": measure_atlas(scenarios / f"{name}.yaml")} for name in ("organs", "tumours")
+    }
     return {**results, "tuning": tuning}
 
 
