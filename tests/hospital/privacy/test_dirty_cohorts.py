@@ -32,6 +32,7 @@ from p2pftl.hospital import site_plan
 from p2pftl.hospital.ledger.exclusions import record_withdrawn_samples
 from p2pftl.hospital.live_scenario import load_scenario_from_dict
 from p2pftl.hospital.membership.site import SiteLimits, SiteTwin, create_site
+from p2pftl.hospital.privacy import sealed_cohort
 from p2pftl.hospital.privacy.sealed_cohort import hash_samples
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.lda.site_rows import SiteRows
@@ -327,7 +328,8 @@ def test_search_finds_a_violation_if_patients_are_read_together(
     def list_together(source: SiteSource, seed: int) -> object:
         return replace(source, independent_patients=False).list_samples({}, seed)
 
-    monkeypatch.setattr(site_plan, "list_site_samples", list_together)
+    for module in (site_plan, sealed_cohort):
+        monkeypatch.setattr(module, "list_site_samples", list_together)
     with pytest.raises(AssertionError, match="<="):
         check_sensitivity(Bench(tmp_path, "picture table"), 30, ["sealed"])
 
