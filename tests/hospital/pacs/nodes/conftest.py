@@ -18,7 +18,7 @@ def tap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tap]:
     """Watch the processes that start from now on; a test that fails shows the nodes' logs."""
     (folder := tmp_path / "tap").mkdir()
     install = (
-        f"import tests.support.hospital.tap\ntests.support.live.tap.install({str(folder)!r})\n"
+        f"import tests.support.hospital.tap\ntests.support.hospital.tap.install({str(folder)!r})\n"
     )
     (folder / "sitecustomize.py").write_text(TAP + install)
     monkeypatch.setenv("PYTHONPATH", f"{folder}{os.pathsep}{ROOT}")
