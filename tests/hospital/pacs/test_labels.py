@@ -165,3 +165,12 @@ def test_added_line_changes_no_other_label(tmp_path: Path, text: str, added: str
         assert len(labels) == 2
         assert labels.items() <= write_table(bench, path, text + added).items()
         assert details <= {*map(tuple, bench.store.query("SELECT * FROM label_details"))}
+
+
+def test_paired_stray_quotes_remove_no_label(tmp_path: Path) -> None:
+    path = tmp_path / "labels.csv"
+    text = "PatientID,label,note\nA,healthy,{0}\nB,healthy,\nC,healthy,{0}\n"
+    with open_bench(tmp_path, labels=path) as bench:
+        labels = write_table(bench, path, text.format(""))
+        assert len(labels) == 3
+        assert write_table(bench, path, text.format('"')) == labels

@@ -106,6 +106,11 @@ class LabelWatcher:
 def _read_lines_alone(path: Path) -> Table:
     """Read a table so that no line changes how another patient's ID or label is read."""
     table = read_table(str(path))
+    for number, written in table.written.items():
+        if any("\n" in cell or "\r" in cell for cell in written):
+            problem = "a quoted cell spans several lines, and could hide other patients' labels"
+            fix = "remove the stray quotes or the line break"
+            raise DataError(codes.INVALID_MANIFEST, problem, where=f"{path}:{number}", fix=fix)
     lines = ((n, cells | table.select_lines([n]).lines[0][1]) for n, cells in table.lines)
     return replace(table, lines=tuple(lines))
 
