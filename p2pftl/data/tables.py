@@ -140,7 +140,7 @@ class Table:
         return replace(self, columns=columns, lines=lines, aliases=aliases)
 
 
-def read_table(name: str, *, allow_ragged: bool = False) -> Table:
+def read_table(name: str, *, allow_ragged: bool = False, allow_line_breaks: bool = True) -> Table:
     """Read a table whose cells are separated by commas, semicolons, tabs or vertical bars.
 
     The encoding can be UTF-8, or UTF-16 with a byte order mark. Otherwise Windows-1252 is assumed.
@@ -148,6 +148,8 @@ def read_table(name: str, *, allow_ragged: bool = False) -> Table:
     Args:
         allow_ragged: whether a few lines with too few or too many cells are set aside instead of
             refused. Report them with `Table.record_line_count_and_errors`.
+        allow_line_breaks: whether a quoted cell may span lines. Differential privacy forbids this,
+            because two stray quotes would hide the patients between them.
 
     Raises:
         DataError: E301, E307, E308 or E334
@@ -156,7 +158,7 @@ def read_table(name: str, *, allow_ragged: bool = False) -> Table:
     sealed = _select_sealed_lines(raw, name)
     text, warnings = sealed or _decode_text(raw, name)
     text, header, delimiter = _find_header(text)
-    lines = _split_cells(text, delimiter, name)
+    lines = _split_cells(text, delimiter, name, allow_line_breaks=allow_line_breaks)
     names = [cell.lower() for cell in lines.pop(0)[1]] if lines else []
     if _has_row_names(header, len(names), [cells for _, cells in lines]):
         names.insert(0, "")
@@ -171,6 +173,17 @@ def read_table(name: str, *, allow_ragged: bool = False) -> Table:
     if sealed:  # a deleted line can make the columns ambiguous, which must not stop the others
         table = replace(table, aliases={key: found[:1] for key, found in table.aliases.items()})
     return replace(table, findings=warnings, ragged_lines=tuple(ragged))
+
+
+def read_independent_lines(name: str, *, allow_ragged: bool = False) -> Table:
+    """Read a table so that no line changes the cells of another. See `read_table` for errors."""
+    table = read_table(name, allow_ragged=allow_ragged, allow_line_breaks=False)
+    empty = dict.fromkeys(table.columns, "")
+    lines = []
+    for number in table.written:
+        ((_, cells),) = table.select_lines([number]).lines
+        lines.append((number, empty | cells))
+    return replace(table, lines=tuple(lines))
 
 
 def list_written_lines(name: str) -> list[list[str]]:
@@ -368,7 +381,9 @@ def _decode_line(line: bytes, errors: str) -> str:
     return line.decode("cp1252", errors)
 
 
-def _split_cells(text: str, delimiter: str, name: str) -> list[tuple[int, list[str]]]:
+def _split_cells(
+    text: str, delimiter: str, name: str, *, allow_line_breaks: bool = True
+) -> list[tuple[int, list[str]]]:
     """Return the line number and the cells of every non-empty CSV line."""
     if "\0" in text:
         raise DataError(
@@ -385,9 +400,17 @@ def _split_cells(text: str, delimiter: str, name: str) -> list[tuple[int, list[s
         for cells in reader:
             if reader.line_num > start + 1:  # raise if a stray quote has swallowed these lines
                 next(csv.reader(written[start : reader.line_num], delimiter=delimiter, strict=True))
+                if not allow_line_breaks:
+                    raise _make_line_break_error(f"{name}:{start + 1}")
             start = reader.line_num
             lines.append((reader.line_num, [cell.strip() for cell in cells]))
         return [(number, cells) for number, cells in lines if any(cells)]
     where = f"{name}:{start + 1}"
     problem = "the table is not well-formed CSV"
     raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix="check the quotes")
+
+
+def _make_line_break_error(where: str) -> DataError:
+    problem = "a quoted cell spans several lines, and could hide the lines of other patients"
+    fix = "remove the stray quotes, the line break or the column"
+    return DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)

@@ -30,7 +30,9 @@ def has_box_columns(columns: Sequence[str]) -> bool:
     return {*EDGES} <= {*columns} and "score" not in columns
 
 
-def read_box_table(name: str, root: str) -> dict[BoxKey, AnnotatedImage]:
+def read_box_table(
+    name: str, root: str, *, per_patient: bool = False
+) -> dict[BoxKey, AnnotatedImage]:
     """Read the bounding boxes of DICOM slices from a CSV table.
 
     Only the slices that have a box or an `error` are returned.
@@ -39,11 +41,12 @@ def read_box_table(name: str, root: str) -> dict[BoxKey, AnnotatedImage]:
 
     Args:
         root: the folder to which the column `file` is relative
+        per_patient: whether to refuse a cell that spans lines, and could hide other boxes
 
     Raises:
         DataError: E334 if a column is missing or a line names no slice; the errors of `read_table`
     """
-    table = read_table(name)
+    table = read_table(name, allow_line_breaks=not per_patient)
     column, id_field = find_id_column(table)
     if id_field != "instance":  # the other DICOM ids do not identify a slice
         column = "file"

@@ -44,14 +44,12 @@ def is_box_table(boxes: str) -> bool:
 
 
 def read_slice_annotations(
-    boxes: str, root: str, wanted: Container[BoxKey] | None = None
+    boxes: str, root: str, wanted: Container[BoxKey] | None = None, *, per_patient: bool = False
 ) -> dict[BoxKey, AnnotatedImage]:
-    """Read the boxes of the slices in `root` from a table or from Pascal VOC files."""
-    return (
-        read_box_table(boxes, root)
-        if is_box_table(boxes)
-        else read_voc_slice_annotations(boxes, wanted)
-    )
+    """Read the boxes of the slices in `root` with `read_box_table`, or from Pascal VOC files."""
+    if is_box_table(boxes):
+        return read_box_table(boxes, root, per_patient=per_patient)
+    return read_voc_slice_annotations(boxes, wanted)
 
 
 def read_voc_slice_annotations(

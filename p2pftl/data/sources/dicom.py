@@ -146,7 +146,9 @@ class Dicom(DicomSource, FileSource):
     def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
         """Divide the files, the lines of the table and the boxes by patient."""
         by_patient.refuse_blocks(self.block)
-        table = read_table(self.manifest, allow_ragged=True) if self.manifest else None
+        table = None
+        if self.manifest:
+            table = read_table(self.manifest, allow_ragged=True, allow_line_breaks=False)
         boxed = self._read_annotations()
         patients = divide_slices(self.path, table, self._make_patient_reader(FolderReader))
         readers: dict[str, by_patient.PatientReader | DataError] = {}
@@ -175,7 +177,9 @@ class Dicom(DicomSource, FileSource):
     def _read_annotations(self) -> _Annotations:
         if self._resolve_label_source() != "boxes":
             return {}
-        return read_slice_annotations(self.boxes or "", self.path)
+        return read_slice_annotations(
+            self.boxes or "", self.path, per_patient=self.independent_patients
+        )
 
     def _list_files(
         self,

@@ -203,7 +203,7 @@ class Images(FileSource, NameGroupedSource):
         by_patient.refuse_blocks(self.block)
         root = self._root
         if self.manifest:
-            table = read_table(self.manifest, allow_ragged=True)
+            table = read_table(self.manifest, allow_ragged=True, allow_line_breaks=False)
             tables = by_patient.divide_table(table, root, _find_key_of_unnamed_line)
             return {
                 key: partial(self._read_patient_table, own, classes) for key, own in tables.items()

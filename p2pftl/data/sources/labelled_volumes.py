@@ -143,7 +143,7 @@ class LabelledVolumes(VolumeSource):
     def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
         """Divide the lines of the table by their column `patient`, PatientID or path."""
         root = Path(self.path or Path(self.manifest).parent).expanduser()
-        table = read_table(self.manifest, allow_ragged=True)
+        table = read_table(self.manifest, allow_ragged=True, allow_line_breaks=False)
         tables = by_patient.divide_table(table, root, lambda path, _: self._find_patient_key(path))
         readers = {key: partial(self._read_patient, own) for key, own in tables.items()}
         return object_to_mixed_folders(readers)

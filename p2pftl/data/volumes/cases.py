@@ -18,7 +18,7 @@ from p2pftl.data.files import list_files, natural_sort_key
 from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.image_file import FORMATS
 from p2pftl.data.manifest import TEXT_CAP, parse_split, read_json, resolve_cell_path
-from p2pftl.data.tables import Table, read_table
+from p2pftl.data.tables import Table, read_independent_lines, read_table
 from p2pftl.data.volumes.formats import get_stem, is_volume_file
 from p2pftl.data.volumes.pictures import ArrayRow
 
@@ -142,7 +142,7 @@ def list_cases(
         path: folder of the files, or a table
         table: CSV table whose files are relative to `path`, or None
         notes: records the faulty lines of a table. By default they are an error.
-        per_patient: whether a line may repeat the image of another patient's line
+        per_patient: whether each line is read alone, and may repeat another patient's image
 
     Raises:
         DataError: E301, E307, E308, E330, E334
@@ -155,7 +155,7 @@ def list_cases(
     if (root / NNUNET_FILE).is_file():
         return _list_nnunet_cases(path, root)
     if is_totalsegmentator(root):
-        return _list_totalsegmentator_cases(root, site_by, notes)
+        return _list_totalsegmentator_cases(root, site_by, notes, per_patient)
     # In any other layout, each subfolder or zip file holds one patient.
     files = list_files(path)
     folders = sorted(
@@ -211,13 +211,18 @@ def _parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) -
     return Case(where, image, mask, patient, site, split, structures, None, tuple(more))
 
 
+def _read_lines(table: str, per_patient: bool) -> Table:
+    read = read_independent_lines if per_patient else read_table
+    return read(table, allow_ragged=True)
+
+
 def _read_cases_table(
     table: str, root: Path, notes: WarningCollector | None, per_patient: bool
 ) -> CaseList:
     """Read the cases from a CSV table with the columns TABLE_COLUMNS."""
     cases = []
     images: dict[tuple[str, Path], int] = {}
-    content = read_table(table, allow_ragged=True)
+    content = _read_lines(table, per_patient)
     content.require_columns(("image", "mask"), TABLE_COLUMNS)
     collector = notes or WarningCollector("refuse")
     content.record_line_count_and_errors(collector)
@@ -366,7 +371,7 @@ def is_totalsegmentator(root: Path) -> bool:
 
 
 def _list_totalsegmentator_cases(
-    root: Path, site_by: SiteKind, notes: WarningCollector | None
+    root: Path, site_by: SiteKind, notes: WarningCollector | None, per_patient: bool
 ) -> CaseList:
     """List the TotalSegmentator cases that have both a row in meta.csv and a volume.
 
@@ -377,7 +382,7 @@ def _list_totalsegmentator_cases(
     Raises:
         DataError: E301 if there is no such case; E334 for an error in the table
     """
-    table = read_table(str(root / META_FILE), allow_ragged=True)
+    table = _read_lines(str(root / META_FILE), per_patient)
     if site_by == "scanner" and not {*_SITE_COLUMNS[site_by]} <= {*table.columns}:
         problem = "the table lacks the column manufacturer or scanner_model"
         fix = "use version 2 of the data set or a later one, or set site_by: institute"

@@ -24,8 +24,10 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.plugins.registry import find_policy, list_policies
 from p2pftl.data.bags import Pooling, group_rows
 from p2pftl.data.cohort import Sample, SiteSource, list_bags, number_patients
+from p2pftl.data.findings import WarningCollector
 from p2pftl.data.sources import by_patient, dicom_patients
 from p2pftl.data.sources.listing import ListedItem
+from p2pftl.data.volumes.cases import list_cases
 from p2pftl.experiments.runner.model_card import describe_models
 from p2pftl.gossip_lda.private.contributions import sum_patient_histograms, sum_patient_statistics
 from p2pftl.hospital import site_plan
@@ -247,6 +249,36 @@ def test_cohort_that_needs_a_decision_across_patients_is_refused(
 ) -> None:
     with pytest.raises(DataError, match=code):
         Bench(tmp_path, "picture table").load(make_scans(1) + make_scans(2, [fault]), mode)
+
+
+def add_column(table: bytes, name: bytes, cells: Sequence[bytes]) -> bytes:
+    """Append a column that is empty below the given cells."""
+    pairs = itertools.zip_longest(table.splitlines(), [name, *cells], fillvalue=b"")
+    return b"\n".join(map(b",".join, pairs))
+
+
+@pytest.mark.parametrize("mode", ["unsealed", "simulated"])
+@pytest.mark.parametrize(
+    "layout", ["picture table", "dicom table", "dicom boxes", "labelled volumes", "masked volumes"]
+)
+@pytest.mark.slow_after_first
+def test_paired_stray_quotes_that_hide_a_line_are_refused(
+    tmp_path: Path, layout: str, mode: str
+) -> None:
+    scans = [make_scans(person)[0] for person in range(1, 7)]
+    with pytest.raises(DataError, match="E334") as failure:
+        Bench(tmp_path, layout).load(scans, mode, lambda old: add_column(old, b"note", [b'"'] * 2))
+    assert failure.value.where.endswith("table.csv:2")
+
+
+def test_one_line_does_not_decide_whether_a_column_splits_the_other_cases(tmp_path: Path) -> None:
+    table = tmp_path / "table.csv"
+    splits = []
+    for added in ("", "c,c,3,test\n"):
+        table.write_text(f"image,mask,patient,subset\na,a,1,test\nb,b,2,lung\n{added}")
+        cases = list_cases(str(table), None, notes=WarningCollector(), per_patient=True).cases
+        splits.append([(case.patient, case.split) for case in cases[:2]])
+    assert splits == [[("1", "test"), ("2", "")]] * 2
 
 
 def add_first_line(table: bytes, patient: bytes) -> bytes:

@@ -12,7 +12,7 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.manifest import Manifest, ManifestRow, find_id_column, parse_manifest
-from p2pftl.data.tables import Table, read_table
+from p2pftl.data.tables import Table, read_independent_lines
 from p2pftl.hospital.pacs.patient_details import find_identity_columns, pseudonymize_details
 from p2pftl.hospital.pacs.patient_keys import remove_issuer_suffix
 from p2pftl.hospital.pacs.store import NoticeCallback, StudyStore
@@ -55,7 +55,7 @@ class LabelWatcher:
         if stamp == self._read or abs(now - self._since) < SETTLE_S:
             return
         try:
-            table = _read_lines_alone(self._path)
+            table = read_independent_lines(str(self._path))
             manifest = _parse_label_table(table, self._source)
             labels = self._parse(manifest, store)
         except DataError as problem:
@@ -101,18 +101,6 @@ class LabelWatcher:
             for row, own in cells
             if own and any(own.values())
         }
-
-
-def _read_lines_alone(path: Path) -> Table:
-    """Read a table so that no line changes how another patient's ID or label is read."""
-    table = read_table(str(path))
-    for number, written in table.written.items():
-        if any("\n" in cell or "\r" in cell for cell in written):
-            problem = "a quoted cell spans several lines, and could hide other patients' labels"
-            fix = "remove the stray quotes or the line break"
-            raise DataError(codes.INVALID_MANIFEST, problem, where=f"{path}:{number}", fix=fix)
-    lines = ((n, cells | table.select_lines([n]).lines[0][1]) for n, cells in table.lines)
-    return replace(table, lines=tuple(lines))
 
 
 def _pseudonymize_row(row: ManifestRow, manifest: Manifest, store: StudyStore) -> str:

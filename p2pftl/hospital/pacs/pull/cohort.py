@@ -15,7 +15,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.manifest import find_id_column, parse_manifest
-from p2pftl.data.tables import Table, read_table
+from p2pftl.data.tables import Table, read_independent_lines
 from p2pftl.hospital.pacs.intake.labels import normalise_label_values
 from p2pftl.hospital.pacs.patient_details import find_identity_columns, normalise_identity
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
@@ -62,7 +62,7 @@ def read_cohort(path: Path, source: DicomSource) -> list[CohortTableRow]:
     Raises:
         DataError: as `read_manifest`; E333 for an unknown class, E334 if it names no studies
     """
-    table = read_table(str(path))
+    table = read_independent_lines(str(path))
     column, id_field = find_id_column(table)
     if id_field not in _KEYWORDS or not table.lines:
         fix = "give a column AccessionNumber or StudyInstanceUID, and none for files or series"

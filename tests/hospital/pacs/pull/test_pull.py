@@ -332,6 +332,7 @@ def test_insecure_or_malformed_pacs_archive_address_is_rejected(
         ("AccessionNumber,label,split\n1,healthy,test", 1),
         (f"AccessionNumber,label\n1,\n2,{PATIENT}", 3),
         ("AccessionNumber,label\n1,healthy\n1,Lung nodule", 3),
+        ('AccessionNumber,note\n1,"\n2,\n3,"', 2),
     ],
 )
 def test_invalid_cohort_csv_is_rejected_with_line_number(
@@ -342,6 +343,16 @@ def test_invalid_cohort_csv_is_rejected_with_line_number(
         read_cohort(file, SOURCE)
     assert caught.value.where == f"{file}:{line}"
     assert PATIENT not in caught.value.problem
+
+
+def test_added_cohort_line_changes_no_other_study(tmp_path: Path) -> None:
+    file = tmp_path / "cohort.csv"
+    text = "AccessionNumber,PatientID,label\n1.0,11.0,healthy\n2.0,12.0,healthy\n"
+    file.write_text(text)
+    rows = read_cohort(file, SOURCE)
+    assert [row.value for row in rows] == ["1", "2"]
+    file.write_text(text + "A3,P13,healthy\n")
+    assert read_cohort(file, SOURCE)[:2] == rows
 
 
 @only_web
