@@ -393,3 +393,29 @@ def test_seal_counts_lost_labelled_studies_by_cause(hospital: Hospital) -> None:
     cohorts, _ = list_cohorts(find_experiment(hospital.site, None), "seal")
     counts = [note.partition("left out for ")[2] for note in cohorts[TWIN].catalogue.notes]
     assert [*filter(None, counts)] == ["expired images: 2", "missing slices: 1", "no label: 3"]
+
+
+@pytest.mark.nightly
+def test_databases_level_off_during_eight_months_of_daily_intake(
+    hospital: Hospital, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench = hospital.bench
+    start = time.time()
+    sizes = {}
+    monkeypatch.setattr(time, "time_ns", lambda: int(time.time() * 1e9))
+    for day in range(241):
+        monkeypatch.setattr(time, "time", lambda now=start + day * DAY: now)
+        study_date = time.strftime("%Y%m%d", time.gmtime(time.time()))
+        dates = dict.fromkeys(("StudyDate", "SeriesDate", "AcquisitionDate"), study_date)
+        for study in range(2):
+            images = make_series(f"P{day}", study, 0, AccessionNumber=f"A{day}-{study}", **dates)
+            bench.receive(images)
+        bench.work()
+        answer(bench)
+        bench.store.query("UPDATE answers SET state = 'sent'")
+        hospital.count_after(0)
+        files = hospital.site.folder.rglob("*.sqlite")
+        sizes[day] = sum(file.stat().st_size for file in files)
+    early_growth = sizes[90] - sizes[0]
+    late_growth = sizes[240] - sizes[150]
+    assert late_growth < early_growth / 10
