@@ -104,7 +104,8 @@ def test_report_header_shows_diagnostic_metrics_and_network_chart(ran):
     assert names == ["AUROC", "gain over local training", "accuracy", "sensitivity", "specificity"]
     value = ran.summary["evaluation"]["classifier"]["by_image"]["sensitivity"][0]
     assert f"<dd>{100 * value:.1f} %<small>95 % CI" in first
-    assert first.count("<svg") == 1
+    assert first.count("<svg") == 2  # the replay, and the still picture that it replaces
+    assert 'class="replay" hidden' in first
     assert "Network of twins" in first
     assert "not a medical device" in first
     assert not re.search("virtual|spectral|<dfn>", first)
