@@ -15,6 +15,7 @@ from typing import TypeVar
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import Notice, RunFinished, RunPlanned
+from p2pftl.core.utils.progress import track_activity
 from p2pftl.experiments.runner.evaluation import describe_test_set, is_evaluated
 from p2pftl.experiments.runner.event_sinks import EventSink
 from p2pftl.experiments.runner.model_card import (
@@ -180,15 +181,14 @@ class LiveResults:
         logger.info("saved the models of %s", name)
 
     async def compare_with_local(
-        self, name: str, host: HostHandle, plan: Plan, should_continue: Callable[[int], bool]
+        self, name: str, host: HostHandle, plan: Plan, should_continue: Callable[[], bool]
     ) -> None:
         """Train and evaluate a twin's local-only baseline for comparison with its model.
 
         Call this after `save_models`, while the twin is not in a round.
 
         Args:
-            should_continue: called between baseline rounds with the number of rounds left.
-                Returning False cancels the comparison.
+            should_continue: called between baseline rounds. Returning False cancels the comparison.
         """
         scenario = plan.scenario
         known = self._predictions
@@ -204,9 +204,13 @@ class LiveResults:
         # current model.
         known.local = known.local and known.local.without_twin(name, known.test)
         try:
-            while left := await host.call(Host.train_baseline_round):
-                if not should_continue(left):
-                    return
+            with track_activity(f"{name}: local-only baseline") as activity:
+                done = 0
+                while left := await host.call(Host.train_baseline_round):
+                    done += 1
+                    activity.update(done, done + left)
+                    if not should_continue():
+                        return
             files = scenario.files
             estimates = await host.call(Host.score_model_and_baseline, files, plan)
             baseline_predictions = None

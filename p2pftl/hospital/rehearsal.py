@@ -163,7 +163,7 @@ async def _run_plan(
                 try:
                     host = hosts.by_name[name]
                     await results.save_models(name, host, plan)
-                    await results.compare_with_local(name, host, plan, lambda _: not must_stop())
+                    await results.compare_with_local(name, host, plan, lambda: not must_stop())
                 except HostDied:  # the driver restarts the host
                     continue
                 saved.add(name)

@@ -516,11 +516,9 @@ class _SiteRun:
         if completed % self.node.outline.rounds == 0:
             await self.results.compare_with_local(name, host, plan, self._show_baseline)
 
-    def _show_baseline(self, rounds: int) -> bool:
-        """Show the progress of local baseline training and return whether to continue."""
-        self.view.show_status(
-            f"training this site's own model for comparison; rounds left: {rounds}"
-        )
+    def _show_baseline(self) -> bool:
+        """Show that the local baseline is being trained, and return whether to continue."""
+        self.view.show_status("training this site's own model for comparison")
         if time.monotonic() - self._saved_at >= SAVE_SECONDS:
             self._save_state()
         return not self._interrupts.stop_requested

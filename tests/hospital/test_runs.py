@@ -167,8 +167,9 @@ def test_three_site_processes_finish_with_same_shared_scores(tmp_path: Path) -> 
             == 0
         )
         for node in (north, start("south"), start("west")):
-            node.communicate(timeout=PATIENCE)
+            output, _ = node.communicate(timeout=PATIENCE)
             assert node.returncode == 0
+            assert output.count("for comparison") == 1  # not once for each baseline round
     summaries = [json.loads(file.read_text()) for file in tmp_path.glob("*/site/*/summary.json")]
     scores = [
         {n: twin["test"]["confusion"] for n, twin in s["sites"]["twins"].items()} for s in summaries
