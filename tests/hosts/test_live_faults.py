@@ -71,7 +71,8 @@ def test_live_sites_finish_despite_outage_and_loss_of_server_and_relay(net: Netw
     first, second, cloud = Hospital(net, "a"), Hospital(net, "b"), Hospital(net, "c", via="a,b")
     cloud.options.append("--cloud")
     settings = {"use": "fedavg", "every": 2, "wait": DEADLINE, "deadline": DEADLINE / 2}
-    launch([*twins, first, second, cloud], rounds=50, cloud=settings)
+    # The others do not wait, so the outage costs about 30 rounds. Over half would degrade the run.
+    launch([*twins, first, second, cloud], rounds=80, cloud=settings)
     witness, _, lonely = twins
     lonely.reach(4)
     lonely.host.cut()
@@ -94,7 +95,7 @@ def test_live_sites_finish_despite_outage_and_loss_of_server_and_relay(net: Netw
     for site in (*twins, second):
         site.finish()
     for site in twins:
-        assert site.list_merges(lonely if site is witness else witness)[-1] == 49 > lost + 2
+        assert site.list_merges(lonely if site is witness else witness)[-1] == 79 > lost + 2
         assert len(site.grep("cannot reach a: connection refused")) == 1
 
 
