@@ -151,7 +151,7 @@ class Executor(ModelSource, Protocol):
         ...
 
     def set_total_rounds(self, names: Sequence[str], rounds: int) -> None:
-        """Make the given twins stop after `rounds` rounds in total.
+        """Make the given participants stop after `rounds` rounds in total.
 
         They must be idle, and must have completed fewer rounds than that.
         """

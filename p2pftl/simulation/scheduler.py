@@ -201,8 +201,8 @@ class Scheduler:
     def set_total_rounds(self, rounds: int) -> None:
         """Set a paused run's total rounds, which must exceed every twin's completed rounds."""
         self._rounds = rounds
-        twins = [name for name, state in self.participants.items() if not state.lost]
-        self.executor.set_total_rounds([name for name in twins if name != CLOUD], rounds)
+        names = [name for name, state in self.participants.items() if not state.lost]
+        self.executor.set_total_rounds(names, rounds)
 
     def save_state(self) -> SchedulerState:
         """Return the state needed to resume a paused run in a new scheduler."""
@@ -523,7 +523,7 @@ class Scheduler:
             return
         state.step = step
         self._collect(state, step)
-        if self._rounds is not None and name != CLOUD:
+        if self._rounds is not None:
             self.executor.set_total_rounds([name], self._rounds)
 
     def _mark_lost(self, name: str, at: float, reason: str) -> None:

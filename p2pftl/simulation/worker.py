@@ -21,6 +21,7 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore, read_state_file,
 from p2pftl.simulation.event_queue import MessageInTransit, StepResult
 from p2pftl.simulation.participant import ParticipantCheckpoint, SimulatedParticipant
 from p2pftl.topology.simulated_network import SimulatedNetwork
+from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.io import Peer
 from p2pftl.twin.security.keys import KeyStore, PrivateKeys
 from p2pftl.twin.twin import Twin
@@ -284,9 +285,11 @@ class Worker:
         return member.start_peer(at)
 
     def end_after(self, names: Iterable[str], rounds: int) -> None:
-        """Set the total number of rounds for the given twins."""
+        """Set the total number of rounds for the given participants."""
         for name in names:
-            self._get_twin(name).end_after(rounds)
+            peer = self.members[name].peer
+            assert isinstance(peer, Twin | Cloud)
+            peer.end_after(rounds)
 
     def vector(self, name: str) -> Vector:
         """Return the current parameters of a twin.

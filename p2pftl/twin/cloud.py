@@ -23,7 +23,7 @@ from p2pftl.core.params import (
     scatter_ranges,
     weighted_sum,
 )
-from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
+from p2pftl.learning.interfaces import CurrentData, LastRoundAwareTask, Task, TrainingDiverged
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
 from p2pftl.twin.absence import NO_REPLY, CloudAttendance, LateTraining, can_be_late, has_left
@@ -130,6 +130,12 @@ class Cloud:
         outputs = self._outputs
         self._outputs = []
         return outputs
+
+    def end_after(self, rounds: int) -> None:
+        """Set the twins' total number of rounds, so that no finished twin is awaited."""
+        self.settings = replace(self.settings, rounds=rounds)
+        if isinstance(self.task, LastRoundAwareTask):
+            self.task = self.task.with_last_round(rounds - 1)
 
     def snapshot(self) -> memoryview:
         """Serialise the state that the cloud needs to restart after a crash."""

@@ -363,7 +363,7 @@ class WorkerActor:
         return _catch_errors("a checkpoint", act)
 
     def set_total_rounds(self, names: Sequence[str], rounds: int) -> ActorFailure | None:
-        """Set the total number of rounds for the given twins."""
+        """Set the total number of rounds for the given participants."""
         worker = self._worker
         assert worker is not None
         return self._run_in_worker(
