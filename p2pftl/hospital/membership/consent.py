@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -19,7 +19,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.policy_files import CODE_FOLDER
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.terminal_text import format_count, quote_text
-from p2pftl.hospital.ledger.ledger_file import read_decisions, record_decisions
+from p2pftl.hospital.ledger.ledger_file import open_decisions, read_decisions, record_decisions
 from p2pftl.hospital.ledger.site_files import CONSENTS_FOLDER
 from p2pftl.hospital.membership.cards import MemberList, Members, SiteCard
 from p2pftl.hospital.membership.decisions import DecisionStore
@@ -109,9 +109,8 @@ class ConsentStore:
             UsageError: E640 if it is missing or damaged
         """
         consent = _read_consent(self._file)
-        verdicts = read_decisions(self._site, "card")
-        cards = [card for card in consent.cards if verdicts.get(self._name_card(card)) != "revoked"]
-        return consent.model_copy(update={"cards": tuple(cards)})
+        cards = self._drop_revoked(consent.cards, read_decisions(self._site, "card"))
+        return consent.model_copy(update={"cards": cards})
 
     def update_confirmed_cards(self, cards: Iterable[str], revoked: Iterable[str] = ()) -> None:
         """Confirm and revoke site cards, given their fingerprints."""
@@ -153,28 +152,36 @@ class ConsentStore:
         Raises:
             P2pftlError: E640 if a file is damaged, E509 if the disk is full
         """
-        saved = self._read_members()
-        if saved:
-            members.adopt_if_newer(saved)
-        if saved and saved != members.signed and self.is_given:
-            # A removed card may have had its keys stolen, so it needs a new confirmation if it
-            # returns.
-            before = MemberList.model_validate_json(saved.content).cards
-            self.update_confirmed_cards(
-                (), [card.fingerprint for card in before if card not in members.listed.cards]
-            )
-        confirmed = self.read_consent().cards if self.is_given else ()
-        if frozenset(confirmed) != members.confirmed:
-            members.set_confirmed_fingerprints(confirmed)
-        if saved != members.signed:
-            content = members.signed.model_dump_json()
-            record_decisions(self._site, "members", {self.terms.experiment_key: content})
+        key = self.terms.experiment_key
+        # Use one transaction. A running node that saw a revocation without the new list would take
+        # the removed site for an unconfirmed one, and never tell that site of its removal.
+        with open_decisions(self._site) as ledger:
+            content = ledger.read_decisions("members").get(key)
+            saved = Signed.model_validate_json(content) if content else None
+            if saved:
+                members.adopt_if_newer(saved)
+            revoked = {}
+            if saved and saved != members.signed and self.is_given:
+                # A removed card may have had its keys stolen, so it needs a new confirmation if it
+                # returns.
+                for card in MemberList.model_validate_json(saved.content).cards:
+                    if card not in members.listed.cards:
+                        revoked[self._name_card(card.fingerprint)] = "revoked"
+            cards = _read_consent(self._file).cards if self.is_given else ()
+            confirmed = self._drop_revoked(cards, ledger.read_decisions("card") | revoked)
+            if frozenset(confirmed) != members.confirmed:
+                members.set_confirmed_fingerprints(confirmed)
+            if saved != members.signed:
+                ledger.write_decisions("card", revoked)
+                ledger.write_decisions("members", {key: members.signed.model_dump_json()})
+                ledger.commit()
 
     def load_members(self) -> Members:
         """Load the saved member list, marking the sites that the operator has confirmed."""
-        signed = self._read_members()
-        if signed is None:
+        content = read_decisions(self._site, "members").get(self.terms.experiment_key)
+        if not content:
             raise _refuse_damaged(self._file)
+        signed = Signed.model_validate_json(content)
         members = Members(self.terms.fingerprint, self.terms.organiser, signed)
         self.reload_members(members)
         return members
@@ -186,9 +193,8 @@ class ConsentStore:
     def _name_card(self, fingerprint: str) -> str:
         return f"{self.terms.experiment_key} {fingerprint}"
 
-    def _read_members(self) -> Signed | None:
-        content = read_decisions(self._site, "members").get(self.terms.experiment_key)
-        return Signed.model_validate_json(content) if content else None
+    def _drop_revoked(self, cards: Iterable[str], verdicts: Mapping[str, str]) -> tuple[str, ...]:
+        return tuple(card for card in cards if verdicts.get(self._name_card(card)) != "revoked")
 
     def _write(self, file: Path, record: StrictModel) -> None:
         with translate_disk_errors("the consent"):

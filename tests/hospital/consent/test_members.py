@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
+
+import pytest
 
 from p2pftl.core import codes
+from p2pftl.hospital.ledger import ledger_file
+from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.federation_file import read_federation
+from p2pftl.hospital.membership.site import open_site
 from tests.support.hospital.consent_steps import agree, make, read_consent
 from tests.support.hospital.members import add_site, list_members, update
 from tests.support.hospital.nodes import p2pftl, read_error
@@ -57,3 +65,28 @@ def test_member_removed_before_consent_is_not_trusted_when_re_added(sites_folder
     update(sites_folder, "--add=west/west.card")
     assert agree(sites_folder).exit_code == 0
     assert list_members(sites_folder, "south") == {"north", "south"}
+
+
+def test_node_that_polls_during_a_removal_never_sees_the_site_as_unconfirmed(
+    sites_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make(sites_folder)
+    assert agree(sites_folder, "north").exit_code == 0
+    (consent,) = list_consents(open_site(sites_folder / "north" / "site"))
+    members = consent.load_members()
+    unconfirmed: set[str] = set()
+    open_transaction = ledger_file.open_transaction
+
+    @contextmanager
+    def poll_afterwards(*arguments: Any, **options: Any) -> Iterator[ledger_file.Transaction]:
+        with open_transaction(*arguments, **options) as transaction:
+            yield transaction
+        with monkeypatch.context() as patch:
+            patch.setattr(ledger_file, "open_transaction", open_transaction)
+            consent.reload_members(members)
+        unconfirmed.update(members.pending)
+
+    monkeypatch.setattr(ledger_file, "open_transaction", poll_afterwards)
+    update(sites_folder, "--remove=west")
+    assert members.cards.keys() == {"north", "south"}
+    assert not unconfirmed
