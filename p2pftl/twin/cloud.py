@@ -134,7 +134,7 @@ class Cloud:
     def end_after(self, rounds: int) -> None:
         """Set the twins' total number of rounds, so that no finished twin is awaited."""
         self.settings = replace(self.settings, rounds=rounds)
-        if isinstance(self.task, LastRoundAwareTask):
+        if self.task is not None and isinstance(self.task, LastRoundAwareTask):
             self.task = self.task.with_last_round(rounds - 1)
 
     def snapshot(self) -> memoryview:
