@@ -86,7 +86,8 @@ def test_mutual_distillation_also_trains_received_segmentation_model(
     teachers = [Teacher("ct-02", teacher, 1.0, 8)]
     vector = task.train_locally(task.initial_parameters(), 0, CurrentData(), None, teachers).vector
     assert task.score(vector, "test", CurrentData(), 0)["dice"] > 0.9
-    peer = SHARED["peer model"].to_vector()
+    assert task.peer_model is not None
+    peer = task.peer_model.to_vector()
     assert peer.tobytes() != teacher.tobytes()
     assert (peer.tobytes() == vector.tobytes()) == isinstance(knowledge, Mutual)
 
