@@ -148,8 +148,8 @@ def read_table(name: str, *, allow_ragged: bool = False, allow_line_breaks: bool
     Args:
         allow_ragged: whether a few lines with too few or too many cells are set aside instead of
             refused. Report them with `Table.record_line_count_and_errors`.
-        allow_line_breaks: whether a quoted cell may span lines. Differential privacy forbids this,
-            because two stray quotes would hide the patients between them.
+        allow_line_breaks: whether a quoted cell may span lines that could be rows of their own.
+            Differential privacy forbids this, because two stray quotes would hide patients.
 
     Raises:
         DataError: E301, E307, E308 or E334
@@ -394,13 +394,15 @@ def _split_cells(
         )
     written = io.StringIO(text, newline="").readlines()
     reader = csv.reader(written, delimiter=delimiter)
-    lines = []
+    lines: list[tuple[int, list[str]]] = []
     start = 0
     with suppress(csv.Error):
         for cells in reader:
             if reader.line_num > start + 1:  # raise if a stray quote has swallowed these lines
-                next(csv.reader(written[start : reader.line_num], delimiter=delimiter, strict=True))
-                if not allow_line_breaks:
+                parts = written[start : reader.line_num]
+                next(csv.reader(parts, delimiter=delimiter, strict=True))
+                header = next((earlier for _, earlier in lines if any(earlier)), [])
+                if not allow_line_breaks and _can_hide_row(parts, delimiter, len(header)):
                     raise _make_line_break_error(f"{name}:{start + 1}")
             start = reader.line_num
             lines.append((reader.line_num, [cell.strip() for cell in cells]))
@@ -408,6 +410,11 @@ def _split_cells(
     where = f"{name}:{start + 1}"
     problem = "the table is not well-formed CSV"
     raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix="check the quotes")
+
+
+def _can_hide_row(parts: list[str], delimiter: str, width: int) -> bool:
+    """Return whether any line of a multi-line record could be a row of `width` cells itself."""
+    return any(part.count(delimiter) + 1 >= width for part in parts)
 
 
 def _make_line_break_error(where: str) -> DataError:

@@ -8,10 +8,12 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, number_patients
 from p2pftl.data.manifest import read_manifest
 from p2pftl.data.patients import make_sample_identity
 from p2pftl.data.sources.images import Images
+from p2pftl.data.tables import read_table
 from tests.support.data.image_folders import catch_image_error, table
 
 
@@ -90,3 +92,27 @@ def test_patient_ids_are_not_normalised_under_differential_privacy(tmp_path: Pat
     assert names == make_sample_identity(["007", "8", "7.0", "8"], ()).patient
     guessed = list_images(tmp_path, "label,subject,site", lines[:2], independent_patients=True)
     assert str(guessed.objection).startswith("E306")
+
+
+def test_private_table_accepts_line_breaks_that_cannot_hide_a_row(tmp_path: Path) -> None:
+    file = tmp_path / "table.csv"
+    file.write_text('file,note,patient\na,"one\ntwo, and\nthree",P1\nb,,P2\n')
+    table = read_table(str(file), allow_line_breaks=False)
+    assert [cells["patient"] for _, cells in table.lines] == ["P1", "P2"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'file,note,patient\na,"x,P1\nb,y",P2\n',
+        'file,note,patient\na,x,"P1\nb",y,P2\n',
+        'file,note,patient\n"a\nb",y,P2\n',
+        'file,note,patient\na,"x\nb,y,P2\nz",P1\n',
+        'patient\n"P1\nP2"\n',
+    ],
+)
+def test_private_table_refuses_line_breaks_that_can_hide_a_row(tmp_path: Path, text: str) -> None:
+    file = tmp_path / "table.csv"
+    file.write_text(text)
+    with pytest.raises(DataError, match="several lines"):
+        read_table(str(file), allow_ragged=True, allow_line_breaks=False)
