@@ -145,5 +145,5 @@ def decline(
     else:
         print_text("no member has been told yet; keep this site's node running, and it tells them")
     if target.terms.outline.has_private_sum and not target.proposal:
-        print_text("keep the node running: it passes messages on, and completes a sum that is open")
+        print_text("keep the node running, or start it now: it relays, and completes an open sum")
     return 0
