@@ -258,8 +258,9 @@ class PeerServer:
             swap = Swap.model_validate_json(body)
         except ValueError:
             raise web.HTTPBadRequest from None
-        # Build the reply first: a caller restored from a backup needs its previous status, which
-        # its new status would replace.
+        board.adopt_declines(swap)  # the reply confirms them to a site that declines
+        # Build the reply before merging: a caller restored from a backup needs its previous status,
+        # which its new status would replace.
         reply = board.build_status_exchange(swap.members_version)
         board.merge_status_exchange(swap)
         self.transport_state.news.notify()
