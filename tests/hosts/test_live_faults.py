@@ -41,7 +41,8 @@ def measure_return(site: Hospital, witness: Hospital, revivals: int) -> int:
 
 def test_live_sites_finish_after_twenty_process_kills(net: Network) -> None:
     sites, draw, delays = add_three(net), random.Random(6), []
-    federate(sites, rounds=100, live={"round_seconds": 5}, evaluate={"every": 20})
+    # The others go on during a restart, which takes five rounds on average on a busy machine.
+    federate(sites, rounds=7 * KILLS, live={"round_seconds": 5}, evaluate={"every": 20})
     executors = {site: "ray" if site.name == "north" else "local" for site in sites}
     for site in sites:
         site.start(executors[site])
