@@ -163,7 +163,8 @@ def test_backup_restore_does_not_roll_back_privacy_spend_or_restart_counter(
 
 def test_live_node_rejoins_when_restarted_after_sigterm_or_ctrl_c(net: Network) -> None:
     north, south, _ = sites = add_three(net)
-    launch(sites, rounds=30)
+    # A slow restart costs over 20 rounds. Missing half of all rounds would degrade the run.
+    launch(sites, rounds=60)
     north.reach(2)
     for site, witness, number in (north, south, signal.SIGTERM), (south, north, signal.SIGINT):
         completed = site.round
