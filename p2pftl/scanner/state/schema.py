@@ -1,4 +1,4 @@
-"""Schema of the device state: every path with its unit and description."""
+"""Schema of the device state: every path with its unit and title."""
 
 from __future__ import annotations
 
@@ -31,27 +31,28 @@ class StateField:
 
     Attributes:
         unit: unit of the value, "" for none
+        title: name of the value in `p2pftl twin show`
     """
 
     unit: str
-    about: str
+    title: str
 
 
 def _parse_state_fields(text: str) -> dict[str, StateField]:
-    """Parse lines of the form `path | unit | about`."""
+    """Parse lines of the form `path | unit | title`."""
     fields = {}
     for line in text.strip().splitlines():
-        path, unit, about = (part.strip() for part in line.split("|"))
-        fields[path] = StateField(unit, about)
+        path, unit, title = (part.strip() for part in line.split("|"))
+        fields[path] = StateField(unit, title)
     return fields
 
 
 STATE_SCHEMA = _parse_state_fields("""
-attributes.vendor             |          | manufacturer: SIEMENS, GE, PHILIPS, TOSHIBA or OTHER
+attributes.vendor             |          | manufacturer
 attributes.model              |          | model name
-attributes.serial_hmac        |          | keyed hash of the serial number, private
-attributes.installed          | s        | time of installation, private
-attributes.manufactured       | s        | time of manufacture, private
+attributes.serial_hmac        |          | keyed hash of the serial number
+attributes.installed          | s        | time of installation
+attributes.manufactured       | s        | time of manufacture
 attributes.detector.sid       | mm       | distance from source to isocentre
 attributes.detector.sdd       | mm       | distance from source to detector
 attributes.detector.rows      |          | detector rows
@@ -63,16 +64,16 @@ attributes.tube.cap_MHU       | MHU      | anode heat capacity
 attributes.tube.cool_MHU_min  | MHU/min  | largest cooling rate
 attributes.tube.power_kW      | kW       | generator power
 config.software               |          | software version
-config.kernel                 |          | reconstruction kernel, vendor's name
-config.kernel_group           |          | soft, standard, lung, bone or unknown
+config.kernel                 |          | reconstruction kernel
+config.kernel_group           |          | kernel group
 config.kvp                    | kV       | tube voltage
 config.ma                     | mA       | tube current
 config.mas                    | mAs      | tube load per rotation
-config.mas_effective          | mAs      | tube load per rotation divided by pitch
-config.dose                   |          | dose relative to the reference protocol
+config.mas_effective          | mAs      | effective tube load
+config.dose                   |          | dose relative to the reference
 config.rotation_s             | s        | time of one rotation
 config.exposure_ms            | ms       | exposure time from the header
-config.exposure_header        |          | Exposure (0018,1152) from the header, unit depends on vendor
+config.exposure_header        |          | Exposure (0018,1152), vendor's unit
 config.slice_mm               | mm       | slice thickness
 config.spacing_mm             | mm       | distance between slices
 config.collimation_mm         | mm       | total collimation
@@ -84,78 +85,78 @@ config.fov                    | mm       | reconstruction diameter
 config.collection_mm          | mm       | data collection diameter
 config.pixel_mm               | mm       | pixel spacing
 config.size                   |          | pixels per side
-config.recon                  |          | filtered backprojection, iterative or deep learning
+config.recon                  |          | reconstruction method
 config.filter                 |          | beam filter
 config.focal_mm               | mm       | focal spots
 config.modulation             |          | tube current modulation
-config.modulation_strength    |          | 0 for a fixed tube current, 1 for constant noise
-config.reference_mm           | mm       | water equivalent diameter at which the tube load is config.mas
-config.ctdi_mGy               | mGy      | CTDIvol of the main scan of the newest exam
-config.ctdi_phantom           |          | phantom that CTDIvol refers to: head or body
-config.dlp_mGy_cm             | mGy cm   | total dose length product of the newest exam
+config.modulation_strength    |          | modulation strength (1: constant noise)
+config.reference_mm           | mm       | reference diameter of the modulation
+config.ctdi_mGy               | mGy      | CTDIvol of the last exam's main scan
+config.ctdi_phantom           |          | CTDI phantom
+config.dlp_mGy_cm             | mGy cm   | total DLP of the last exam
 config.ssde_mGy               | mGy      | size specific dose estimate
 config.wed_mm                 | mm       | water equivalent diameter
-calibration.last_air          | s        | time of the last air calibration
-calibration.last_water        | s        | time of the last water calibration
-calibration.last_detector     | s        | time of the last detector calibration
-calibration.last_any          | s        | time of the last calibration of any kind
+calibration.last_air          | s        | last air calibration
+calibration.last_water        | s        | last water calibration
+calibration.last_detector     | s        | last detector calibration
+calibration.last_any          | s        | last calibration of any kind
 calibration.offset_hu         | HU       | known calibration offset
 calibration.gain              |          | known gain error
 calibration.source            |          | source of the calibration data
 tube.heat_J                   | J        | heat in the anode
-tube.heat_share               |          | anode heat relative to the heat capacity
-tube.heat_peak                |          | highest heat_share of the last day
-tube.scan_s                   | s        | exposure time of this tube
-tube.mAs                      | mAs      | load of this tube
-tube.energy_J                 | J        | energy of this tube
-tube.exposures                |          | exposures of this tube
-tube.arcs                     |          | arcs of this tube
+tube.heat_share               |          | share of the heat capacity in use
+tube.heat_peak                |          | peak of that share on the last day
+tube.scan_s                   | s        | total exposure time
+tube.mAs                      | mAs      | total load
+tube.energy_J                 | J        | total energy
+tube.exposures                |          | exposures
+tube.arcs                     |          | arcs
 tube.damage                   | s        | wear, as equivalent scan seconds
 tube.output                   |          | relative output, from the wear model
-tube.output_hat               |          | relative output, estimated from image noise
-tube.output_sd                |          | standard error of output_hat
-tube.per_day                  | s        | mean damage per device day
+tube.output_hat               |          | relative output, from image noise
+tube.output_sd                |          | standard error of that output
+tube.per_day                  | s        | mean wear per day
 tube.rul_days.p10             | d        | remaining life, 10th percentile
 tube.rul_days.p50             | d        | remaining life, median
 tube.rul_days.p90             | d        | remaining life, 90th percentile
-tube.installed                | s        | time when this tube was installed
-tube.number                   |          | number of this tube, 1 for the first
-tube.source                   |          | rdsr, header or sim
-qa.baseline.mean              | HU       | water mean of the baseline phantoms
-qa.baseline.sd                | HU       | water noise of the baseline phantoms
+tube.installed                | s        | time of installation
+tube.number                   |          | tube number (1: the first)
+tube.source                   |          | source of the exposures
+qa.baseline.mean              | HU       | water mean of the baseline
+qa.baseline.sd                | HU       | water noise of the baseline
 qa.baseline.n                 |          | phantoms in the baseline
-qa.last.mean                  | HU       | mean at the centre of the water phantom
-qa.last.sd                    | HU       | noise at the centre of the water phantom
-qa.last.unif                  | HU       | largest difference between edge and centre
-qa.last.air                   | HU       | mean of air
+qa.last.mean                  | HU       | water mean
+qa.last.sd                    | HU       | water noise
+qa.last.unif                  | HU       | uniformity (edge against centre)
+qa.last.air                   | HU       | air mean
 qa.last.ring                  | HU       | ring index
-qa.last.mtf50                 | 1/mm     | frequency at 50 % modulation transfer
-qa.last.nps_f                 | 1/mm     | mean frequency of the noise power spectrum
+qa.last.mtf50                 | 1/mm     | MTF50
+qa.last.nps_f                 | 1/mm     | mean frequency of the NPS
 qa.last.sd_expected           | HU       | noise predicted by the model
-qa.last.t                     | s        | time of the phantom scan
+qa.last.t                     | s        | last phantom scan
 qa.cusum.up                   |          | CUSUM of the water mean, upward
 qa.cusum.dn                   |          | CUSUM of the water mean, downward
-qa.ewma                       |          | EWMA of ln(sd / baseline)
+qa.ewma                       |          | EWMA of ln(noise / baseline)
 qa.alarms                     |          | control charts in alarm
-qa.protocol                   |          | protocol of a real scanner that baseline, last and charts belong to
-qa.status                     |          | pass, warn, fail or stale
+qa.protocol                   |          | protocol of these values
+qa.status                     |          | status
 qa.reason                     |          | reason for the status
-qa.last_pass                  | s        | time of the last phantom that passed
-health.calibration            |          | 1: as new, 0: at the limit or beyond
-health.noise                  |          | 1: as new, 0: at the limit or beyond
-health.uniformity             |          | 1: as new, 0: at the limit or beyond
-health.tube                   |          | 1: as new, 0: at the end of its life
-health.data_freshness         |          | 1: phantom of today, 0: too old
-health.reason                 |          | the lowest health value, or good
-lifecycle.state               |          | lifecycle state
-lifecycle.since               | s        | time when the state was entered
-lifecycle.reason              |          | why the state was entered
-lifecycle.passes              |          | phantoms passed in a row in this state
+qa.last_pass                  | s        | last phantom that passed
+health.calibration            |          | calibration
+health.noise                  |          | noise
+health.uniformity             |          | uniformity
+health.tube                   |          | tube life
+health.data_freshness         |          | recency of the last phantom
+health.reason                 |          | summary
+lifecycle.state               |          | state
+lifecycle.since               | s        | since
+lifecycle.reason              |          | reason
+lifecycle.passes              |          | phantoms passed in a row
 sync.last_header              | s        | time of the last image
 sync.last_rdsr                | s        | time of the last dose report
 sync.last_qa                  | s        | time of the last phantom
 sync.lag_s                    | s        | age of the last image on arrival
-sync.noise_residual_pct       | %        | measured minus predicted noise, relative
+sync.noise_residual_pct       | %        | measured minus predicted noise
 sync.gaps                     |          | events missing from dose reports
 sync.images                   |          | images counted
 sync.studies                  |          | series counted
@@ -163,8 +164,8 @@ sync.phantoms                 |          | phantom images counted
 sync.duplicates               |          | images received more than once
 sync.refused                  |          | files that could not be read
 sync.missing                  |          | attributes missing in the headers
-learning.fingerprint          |          | ln sd, nps_f, mtf50, ln T, kVp/20, unif
-learning.q                    |          | weight of this device among its peers, 0 to 1
+learning.fingerprint          |          | image quality fingerprint
+learning.q                    |          | weight among peers (0 to 1)
 learning.model_version        |          | rounds completed
 learning.trained_on           |          | training samples, rounded
 """)

@@ -19,6 +19,13 @@ from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 DEVICE_LOG_SUFFIX = ".device.jsonl"
 STORE_FILE = "sync.sqlite"  # the database beside the logs of real scanners
 SIGNIFICANT_DIGITS = 4
+MAX_DECIMALS = 6  # the heat of a cold anode approaches 0 without reaching it
+SECTION_TITLES = {
+    "config": "configuration",
+    "qa": "quality assurance",
+    "health": "health (1: as new, 0: at the limit)",
+    "sync": "synchronisation with the scanner",
+}
 
 
 def find_device_log(place: Path, name: str) -> Path:
@@ -104,32 +111,19 @@ def _format_feature(
     state: DeviceState, feature: str, calendar: LogCalendar, include_private: bool
 ) -> list[str]:
     """Format one section of the device state, such as `tube` or `qa`."""
-    records = {
-        path.removeprefix(f"{feature}."): state.get_record(path)
+    paths = [
+        path
         for path in STATE_SCHEMA
         if path.startswith(f"{feature}.") and (include_private or path not in PRIVATE_PATHS)
-    }
-    known = {name: record for name, record in records.items() if record.recorded_value is not None}
-    lines = ["", feature] if known or feature == "maintenance" else []
-    width = max(map(len, known), default=0)
-    for name, record in known.items():
-        if f"{feature}.{name}" in TIMESTAMP_PATHS:
-            value = calendar.format_time(record.recorded_value)
-        else:
-            value = f"{_format_state_value(record.recorded_value)} {record.unit}".rstrip()
-        origin = f"{record.source}, {record.quality}, {calendar.format_time(record.t)}"
-        lines.append(f"  {name:<{width}}  {value}  ({origin})")
-    missing = [name for name, record in records.items() if name not in known and record.source]
-    if missing:
-        lines.append(f"  missing at the source: {', '.join(missing)}")
+    ]
+    lines = _format_records(state, paths, calendar)
     # Some sections also show lists that are not stored under a state path.
     if feature == "maintenance":
         lines += [
             f"  {calendar.format_time(item['t'])}: {_describe_service(item)}"
             for item in state.maintenance
         ] or ["  none recorded"]
-    if feature == "qa" and state.protocols:
-        lines = lines or ["", feature]
+    if feature == "qa":
         lines += [
             f"  {name}: {chart.get('qa.reason') or chart.get('qa.status', 'reset')}"
             f"  ({calendar.format_time(chart.get('qa.last.t'))})"
@@ -140,6 +134,30 @@ def _format_feature(
             f"  quarantined {_format_quarantine_window(item, calendar)}: {item['reason']}"
             for item in state.quarantine
         ]
+    return ["", SECTION_TITLES.get(feature, feature), *lines] if lines else []
+
+
+def _format_records(state: DeviceState, paths: Iterable[str], calendar: LogCalendar) -> list[str]:
+    """Format one line for each known value, and one that names the missing values."""
+    known = []
+    missing = []
+    for path in paths:
+        title = STATE_SCHEMA[path].title
+        record = state.get_record(path)
+        if record.recorded_value is None:
+            if record.source:
+                missing.append(title)
+            continue
+        if path in TIMESTAMP_PATHS:
+            value = calendar.format_time(record.recorded_value)
+        else:
+            value = f"{_format_state_value(record.recorded_value)} {record.unit}".rstrip()
+        origin = f"{record.source}, {record.quality}, {calendar.format_time(record.t)}"
+        known.append((title, f"{value}  ({origin})"))
+    width = max((len(title) for title, _ in known), default=0)
+    lines = [f"  {title:<{width}}  {text}" for title, text in known]
+    if missing:
+        lines.append(f"  missing at the source: {'; '.join(missing)}")
     return lines
 
 
@@ -284,7 +302,7 @@ def _format_quarantine_window(window: QuarantineWindow, calendar: LogCalendar) -
 
 def _format_state_value(value: object) -> str:
     if isinstance(value, float):
-        return f"{value:.{SIGNIFICANT_DIGITS}g}"
+        return f"{round(value, MAX_DECIMALS):z.{SIGNIFICANT_DIGITS}g}"
     if isinstance(value, list):
         return ", ".join(_format_state_value(item) for item in value) or "none"
     return str(value) or "none"

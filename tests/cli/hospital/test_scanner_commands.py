@@ -46,7 +46,7 @@ def test_twin_show_lists_twins_and_prints_details_of_named_twin(demo: Path) -> N
     code, out, err = run_twin_command("show", demo)
     assert (code, err) == (0, "")
     assert [line.split(":")[0] for line in out.splitlines()] == ["ct-01", "ct-02"]
-    assert re.search(r"kvp +120 kV", run_twin_command("show", demo, "ct-02")[1])
+    assert re.search(r"tube voltage +120 kV", run_twin_command("show", demo, "ct-02")[1])
     assert (
         run_twin_command("show", demo / f"ct-02{DEVICE_LOG_SUFFIX}")[1]
         == run_twin_command("show", demo, "ct-02")[1]

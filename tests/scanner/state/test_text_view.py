@@ -47,8 +47,8 @@ def test_device_state_text_hides_serial_number_by_default(device):
 def test_device_state_text_shows_values_units_and_sources(device):
     text = text_view.format_device_state(device.log.state)
     assert text.startswith("ct-03: ")
-    assert re.search(r"last\.mean\s+-?[\d.]+ HU  \(sim, measured, day \d+\.0\)", text)
-    assert has_parts(text, "missing", ": pitch")
+    assert re.search(r"water mean\s+-?[\d.]+ HU  \(sim, measured, day \d+\.0\)", text)
+    assert has_parts(text, "missing", ": spiral pitch factor")
     assert "air cal, by service" in text
     assert "None" not in text
     assert not re.search(r"\bnan\b", text)
@@ -102,3 +102,8 @@ def test_verify_device_log_names_tampered_entry(folder):
     file.write_bytes(b"\n".join(lines))
     with pytest.raises(CheckpointError, match=r"E502.*entry 7 "):
         text_view.verify_device_log(folder, "ct-03")
+
+
+def test_device_state_text_contains_no_internal_names(device):
+    text = text_view.format_device_state(device.log.state)
+    assert not re.findall(r"[a-z]+[._][a-z]+", text)
