@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from p2pftl.reporting.report.headline_text import choose_decimals
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import (
     format_bytes,
+    format_count,
     format_metric,
     format_scanner,
 )
@@ -85,7 +87,13 @@ def tabulate_data(run: RunRecord) -> Table:
     ]
     columns[">train"] = [twin.train for twin in twins]
     columns[">validation"] = [twin.validation for twin in twins]
-    columns[">test"] = [twin.test for twin in twins]
+    # A common test set is counted once, so that nobody adds up its size over the twins.
+    trained = [twin for twin in twins if twin.train]
+    has_own_tests = run.site or run.facts.has_domains or len(trained) < 2
+    columns[">test"] = [twin.test if has_own_tests or not twin.train else None for twin in twins]
+    caption = ""
+    if not has_own_tests and (count := trained[0].test):
+        caption = f"The twins that train share one test set of {format_count(count, 'image')}."
     if run.facts.has_domains:
         pairs = (run.count_labels(name).items() for name in names)
         columns["classes"] = [" / ".join(f"{k} {count}" for k, count in own) for own in pairs]
@@ -93,7 +101,8 @@ def tabulate_data(run: RunRecord) -> Table:
         counts = (" / ".join(map(str, run.count_labels(name).values())) for name in names)
         columns[f">{' / '.join(run.classes)} "] = list(counts)
     columns["neighbours"] = [join_names(twin.neighbours) for twin in twins]
-    return _join_columns({title: cells for title, cells in columns.items() if any(cells)})
+    table = _join_columns({title: cells for title, cells in columns.items() if any(cells)})
+    return replace(table, caption=caption)
 
 
 def tabulate_sites(run: RunRecord) -> Table:
