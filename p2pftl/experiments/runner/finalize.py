@@ -180,7 +180,8 @@ def _format_result_lines(document: dict[str, Any], state: RunState) -> Iterator[
         return
     evaluation = document.get("evaluation", {})
     if classifier := evaluation.get("classifier"):
-        yield from (f"  {line}" for line in list_classifier_rates(classifier))
+        shown_accuracy = headline.score if headline.metric.tested_key == "accuracy" else None
+        yield from (f"  {line}" for line in list_classifier_rates(classifier, shown_accuracy))
         for name, alone in classifier.get("covariates", {}).items():
             if alone["difference"]:
                 added = format_estimate(alone["difference"], AUROC, "+")

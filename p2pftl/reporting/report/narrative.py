@@ -8,6 +8,7 @@ from p2pftl.core.events.facts import SourceTaskInfo
 from p2pftl.core.utils.terminal_text import pluralize
 from p2pftl.learning.tasks.interfaces import join_names
 from p2pftl.reporting.report.headline_text import (
+    Interval,
     format_estimate,
     format_value,
 )
@@ -86,8 +87,14 @@ def describe_source_task(facts: SourceTaskInfo) -> str:
     return f"{first}: {setting}{end}."
 
 
-def list_classifier_rates(classifier: SummaryDict) -> Iterator[str]:
-    """Yield a classifier's test accuracy, sensitivity and specificity as lines for the terminal."""
+def list_classifier_rates(
+    classifier: SummaryDict, shown_accuracy: Interval = None
+) -> Iterator[str]:
+    """Yield a classifier's test accuracy, sensitivity and specificity as lines for the terminal.
+
+    Args:
+        shown_accuracy: the accuracy that the headline shows, which is not repeated
+    """
     scores = classifier["by_image"]
     cases = format_count(scores["images"], f"test {classifier.get('unit', 'image')}")
     thresholds = {entry["value"] for entry in classifier.get("thresholds", {}).values()}
@@ -95,7 +102,11 @@ def list_classifier_rates(classifier: SummaryDict) -> Iterator[str]:
         cases += ", at each twin's threshold"
     elif thresholds - {0.5}:
         cases += f", at threshold {thresholds.pop():.2f}"
-    yield f"accuracy {format_estimate(scores['accuracy'])} on {cases}"
+    accuracy = format_estimate(scores["accuracy"])
+    if shown_accuracy and accuracy == format_estimate(shown_accuracy):
+        yield f"measured on {cases}"
+    else:
+        yield f"accuracy {accuracy} on {cases}"
     positive = classifier["positive_class"]
     scope = ", mean over classes" if positive is None else f" for {positive}"
     if classifier["positive_assumed"]:
