@@ -433,6 +433,9 @@ class RunState:
         warnings = list(self.facts.robustness.get("warnings", ()))
         unscripted = self.missed_rounds.count_by_twin(self.rounds, scripted=False)
         if missed := describe_missed_rounds(unscripted):
+            if self.site and unscripted.keys() - {row.name for row in self.local_twin_statuses}:
+                # A site cannot tell a peer's outage from the loss of its own connection.
+                missed = f"as seen from this site, {missed}. The cause may be at either end"
             warnings.append(missed)
         if missed or not self.status:  # a prediction that did not come true is of no interest
             warnings += self.facts.deadline_warnings

@@ -3,6 +3,7 @@
 import random
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
@@ -263,3 +264,17 @@ def test_run_state_adds_one_notice_when_cloud_splits_twins_into_clusters():
     assert "2 models" in text
     assert text.endswith("a; b")
     assert board.cloud_groups == parted
+
+
+@pytest.mark.parametrize("missing", ["ct-02", "ct-03"])
+def test_live_site_qualifies_missed_rounds_only_for_twins_of_other_sites(missing: str) -> None:
+    planned = staged()[0]
+    live = {"site": "north", "twins": ["ct-01", "ct-02"]}
+    state = RunState()
+    state.apply_event(replace(planned, facts={**planned.facts, "live": live, "incidents": []}))
+    state.apply_event(
+        fact.Merged(t=1.0, twin="ct-01", round=0, weights={}, staleness=0.0, missing=(missing,))
+    )
+    (warning,) = state.list_warnings()
+    assert f"{missing} missed 1 round" in warning
+    assert ("this site" in warning) == (missing not in live["twins"])
