@@ -83,6 +83,11 @@ class Estimate:
     def __mul__(self, factor: float) -> Estimate:
         return Estimate(factor * self.value, factor * self.influence, self.patients)
 
+    def limit_to(self, limits: tuple[float, float]) -> Estimate:
+        """Return the estimate with a confidence interval that stays within (minimum, maximum)."""
+        lowest, highest = limits
+        return replace(self, lowest=max(self.lowest, lowest), highest=min(self.highest, highest))
+
     @property
     def standard_error(self) -> float:
         """The standard error due to patient sampling alone, or 0 with under two patients."""
@@ -139,11 +144,6 @@ def estimate_mean(values: Floats, patients: Integers, counted: Bools) -> Estimat
     mean = float(values[counted].mean())
     influence = np.bincount(patients, np.where(counted, values - mean, 0.0)) / counted.sum()
     return Estimate(mean, influence, len(np.unique(patients[counted])), lowest=0.0)
-
-
-def bound_share(estimate: Estimate) -> Estimate:
-    """End the interval of a mean of fractions, such as Dice, at 1, unless the mean exceeds 1."""
-    return replace(estimate, highest=1.0) if estimate.value <= 1 else estimate
 
 
 def estimate_proportion(hits: Floats, trials: Floats, patients: Integers) -> Estimate | None:

@@ -16,6 +16,7 @@ from p2pftl.core.plugins.requirements import Component
 
 HEADLINE_SIZE = 3  # the leading metric and the two that are shown beside it
 STANDARD_ERRORS = 1.96  # critical z value for significance at 5 %
+_ROUNDING_ERROR = 1e-9  # a weighted mean of perfect scores can exceed 1
 SITE_TEST_TITLES = {"own": "{} at own site", "left_out": "{} at a site left out"}
 """Titles of a metric that is measured on another test set than that of all sites, by test set."""
 
@@ -58,6 +59,21 @@ class Metric:
     def tested_key(self) -> str:
         """The metric's key without its test-set prefix, such as "auroc" for "own_auroc"."""
         return self.key.removeprefix(f"{self.test}_") if self.test else self.key
+
+    def infer_range(self, values: Iterable[float]) -> tuple[float, float]:
+        """Return the minimum and maximum of the metric, at which its confidence intervals end.
+
+        Fractions lie between 0 and 1, losses and errors are not negative, and R2 is at most 1.
+
+        Args:
+            values: measured values. If one is outside that range, the metric is unbounded:
+                a custom metric has `is_share` by default, even if it can be negative.
+        """
+        lowest = 0.0 if self.is_share or not self.higher_is_better else -math.inf
+        highest = 1.0 if self.is_share or self.tested_key == "r2" else math.inf
+        if all(lowest - _ROUNDING_ERROR <= value <= highest + _ROUNDING_ERROR for value in values):
+            return lowest, highest
+        return -math.inf, math.inf
 
     def improvement(self, before: float, after: float) -> float:
         """Return by how much `after` is better than `before`, in units of the metric."""

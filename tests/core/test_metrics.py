@@ -203,3 +203,17 @@ def test_same_metric_with_different_settings_gets_distinct_keys(tmp_path: Path) 
         "Binned_9",
     )
     assert not measured["Binned_5"].higher_is_better
+
+
+@pytest.mark.parametrize(
+    ("metric", "values", "expected"),
+    [
+        (Metric("dice"), [0.2, 1 + 1e-15], (0, 1)),
+        (Metric("kappa"), [0.2, -0.1], (-np.inf, np.inf)),
+        (DISTANCE, [0.0, 12.0], (0, np.inf)),
+        (Metric("own_r2", is_share=False, test="own"), [-2.0, 0.9], (-np.inf, 1)),
+        (Metric("bias", is_share=False), [0.1], (-np.inf, np.inf)),
+    ],
+)
+def test_metric_range_follows_declaration_unless_values_contradict_it(metric, values, expected):
+    assert metric.infer_range(values) == expected

@@ -197,10 +197,6 @@ def _list_intervals(scores: Scores, metrics: MetricSet, part: str = "") -> dict[
     intervals: dict[str, object] = dict.fromkeys(metrics.keys)
     for metric in metrics:
         if estimate := scores.get((metric.key, part)):
-            value, low, high = estimate.interval
-            if low is not None and high is not None:
-                is_error = not metric.higher_is_better and value >= 0
-                low = max(low, 0.0) if metric.is_share or is_error else low
-                high = min(high, 1.0) if metric.is_share or metric.key == "r2" else high
-            intervals[metric.key] = value, low, high
+            limits = metric.infer_range([estimate.value])
+            intervals[metric.key] = estimate.limit_to(limits).interval
     return intervals

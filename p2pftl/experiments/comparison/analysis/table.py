@@ -330,11 +330,9 @@ class ComparisonResults:
         estimates = (
             estimate_variant_means(metric, chosen, part, self.test_train_ratio) if seeds else []
         )
-        # A custom metric has `is_share` by default even if it can be negative, so check the values.
-        is_within = all(0 <= value <= 1 for each in estimates for value in each.values)
-        if self.metrics[metric].is_share and is_within:
-            return [replace(each, limits=(0.0, 1.0)) for each in estimates]
-        return estimates
+        values = [value for each in estimates for value in each.values]
+        limits = self.metrics[metric].infer_range(values)
+        return [replace(each, limits=limits) for each in estimates]
 
 
 def _choose_headline_metric(runs: Sequence[RunResult], measured: MetricSet) -> Metric:

@@ -16,7 +16,7 @@ from annotated_types import Ge, Interval, Le, MultipleOf
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.core.intervals import Floats, bound_share, estimate_mean, estimate_proportion
+from p2pftl.core.intervals import Floats, estimate_mean, estimate_proportion
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.optional import require_extra
@@ -246,7 +246,7 @@ class Segmentation(NetworkTask):
             for key, own in {"dice": dice, "hd95": distance, "false_positives": false}.items():
                 scores[key, name] = estimate_mean(own, cases.patients, ~np.isnan(own))
             if mean := scores["dice", name]:
-                scores["dice", name] = bound_share(mean)
+                scores["dice", name] = mean.limit_to((0.0, 1.0))
             hits, trials = np.nan_to_num([found, lesions])
             scores["lesion_sensitivity", name] = estimate_proportion(hits, trials, cases.patients)
         return add_macro_averages(scores, SEGMENTATION_METRICS.keys, cases.classes)

@@ -20,7 +20,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from p2pftl.core.intervals import Estimate, Interval, average_models, average_sites, bound_share
+from p2pftl.core.intervals import Estimate, Interval, average_models, average_sites
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.data.cohort import WHOLE_PATIENTS
 from p2pftl.reporting.results.chance import describe_chance_caveat
@@ -229,7 +229,7 @@ def _build_headline(
 
 
 def _get_interval(estimate: Estimate, metric: Metric) -> Interval:
-    return (bound_share(estimate) if metric.is_share else estimate).interval
+    return estimate.limit_to(metric.infer_range([estimate.value])).interval
 
 
 def _list_tested_sites(run: EvaluatedRun) -> list[str]:

@@ -398,3 +398,18 @@ def test_accuracy_difference_interval_is_clipped_to_plus_minus_1(scenario: Scena
     runs = [make_run_result(name, seed, levels[name][seed]) for name in levels for seed in (0, 1)]
     found = ComparisonResults([Variant(name, scenario) for name in levels], runs, "base")
     assert found.tables["accuracy"][1].difference.interval == (-1.0, 1.0)
+
+
+def test_interval_of_a_loss_ends_at_zero_but_that_of_a_difference_does_not(
+    scenario: Scenario,
+) -> None:
+    losses = {"base": (0.1, 0.2, 1.5), "fedavg": (0.3, 0.9, 0.2)}
+    runs = []
+    for name, by_seed in losses.items():
+        for seed, loss in enumerate(by_seed):
+            run = make_run_result(name, seed, 0.8)
+            runs.append(replace(run, values={**run.values, "loss": loss}))
+    variants = [Variant(name, scenario, "") for name in losses]
+    table = {row.variant: row for row in ComparisonResults(variants, runs, "base").tables["loss"]}
+    assert table["base"].interval == pytest.approx((0, 2.540), abs=0.001)
+    assert table["fedavg"].difference.interval == pytest.approx((-2.719, 2.452), abs=0.001)
