@@ -73,7 +73,13 @@ def test_live_sites_finish_despite_outage_and_loss_of_server_and_relay(net: Netw
     cloud.options.append("--cloud")
     settings = {"use": "fedavg", "every": 2, "wait": DEADLINE, "deadline": DEADLINE / 2}
     # The others do not wait, so the outage costs about 30 rounds. Over half would degrade the run.
-    launch([*twins, first, second, cloud], rounds=80, cloud=settings)
+    federate([*twins, first, second, cloud], rounds=80, cloud=settings)
+    # A site that starts before a relay says so, which would count as a message about the outage.
+    first.start()
+    second.start()
+    wait_until(lambda: all((relay.folder / "status.json").exists() for relay in (first, second)))
+    for site in (*twins, cloud):
+        site.start()
     witness, _, lonely = twins
     lonely.reach(4)
     lonely.host.cut()
