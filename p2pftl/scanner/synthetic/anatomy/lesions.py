@@ -129,7 +129,11 @@ class Nodule:
         )
         distance = np.sqrt((offset**2).sum(-1)) + np.float32(1e-3)
         direction = offset / distance[..., None]
-        lobes = np.sin(2.2 * (direction @ self.lobes.T)) @ self.lobe_size
+        waves = np.sin(2.2 * (direction @ self.lobes.T))
+        # For five float32 columns, the AVX-512 kernel of OpenBLAS 0.3.31 (sgemv_t) also adds
+        # uninitialised values and discards their sum, which can set the "invalid" flag.
+        with np.errstate(invalid="ignore"):
+            lobes = waves @ self.lobe_size
         radius = self.diameter / 2 * (1 + lobes)
         if len(self.spikes):
             cosine = (direction @ self.spikes.T).max(-1)  # to the nearest spicule
