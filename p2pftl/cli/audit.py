@@ -5,6 +5,7 @@ from typing import Annotated, Any
 
 import typer
 
+from p2pftl.cli.options import Trust
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.progress import track_activity
@@ -26,6 +27,7 @@ def audit(
             " attacked by their loss only.",
         ),
     ] = 8,
+    trust: Trust = False,
 ) -> int:
     """Run membership inference attacks against a run's models and shared statistics."""
     if shadows % 2 or shadows == 2:

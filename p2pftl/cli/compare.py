@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from p2pftl.cli.options import ADVANCED, Executor, Quiet, ScenarioFile, option
+from p2pftl.cli.options import ADVANCED, Executor, Quiet, ScenarioFile, Trust, option
 from p2pftl.cli.outcomes import report_outcome
 
 Settings = Annotated[
@@ -134,6 +134,7 @@ def compare(
     excluded_twins: ExcludedTwins = None,
     out: Out = None,
     quiet: Quiet = False,
+    trust: Trust = False,
 ) -> int:
     """Compare methods, variants or a grid of settings over several seeds.
 

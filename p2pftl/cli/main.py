@@ -35,6 +35,7 @@ from p2pftl.cli.options import (
     ScenarioFile,
     Seed,
     Settings,
+    Trust,
     Variant,
     argument,
     option,
@@ -121,6 +122,7 @@ def run(
         ),
     ] = None,
     quiet: Quiet = False,
+    trust: Trust = False,
     force: Annotated[
         bool, typer.Option("--force", help="Overwrite an earlier run in DIR.")
     ] = False,
@@ -179,7 +181,8 @@ def run(
     }
     if site.is_federation_file(file):
         changes = {"--set": settings, "--method": method, "--variant": variant, "--seed": seed}
-        _refuse_options(simulator_only | changes | {"--out": out, "--force": force}, "a federation")
+        changes |= {"--out": out, "--force": force, "--trust": trust}
+        _refuse_options(simulator_only | changes, "a federation")
         return node.run_node(file, site_folder, accept, executor.value, quiet, time_limit, stay)
     _refuse_options(
         {"--accept": accept, "--stay": stay, "--site": site_folder != site.DEFAULT_FOLDER},
@@ -241,6 +244,7 @@ def validate(
     method: Method = None,
     variant: Variant = None,
     seed: Seed = None,
+    trust: Trust = False,
 ) -> int:
     """Check a scenario without running it."""
     from p2pftl.scenario.robustness import describe_robustness
@@ -276,6 +280,7 @@ def plan(
         Path | None,
         option(metavar="FILE", help="Also write the twin and split of every image as a CSV table."),
     ] = None,
+    trust: Trust = False,
 ) -> int:
     """Show method, data split, graph, predicted traffic and estimated wall time."""
     if partition and os.path.lexists(partition):
@@ -393,6 +398,7 @@ def report(
         bool,
         typer.Option("--images", help="Also write cases.html: images with saliency maps or boxes."),
     ] = False,
+    trust: Trust = False,
 ) -> int:
     """Regenerate the report of a run from its event log."""
     from p2pftl.reporting.report.pages.run_report import write_run_report

@@ -6,20 +6,12 @@ from typing import Annotated, Literal
 
 import typer
 
-from p2pftl.cli.options import option
+from p2pftl.cli.options import Trust, option
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.core.utils.terminal_text import format_count, print_text
-
-Trust = Annotated[
-    bool,
-    typer.Option(
-        "--trust", help="Allow the model file to build its network with any installed package."
-    ),
-]
-
 
 DeviceOption = Annotated[
     Literal["auto", "cpu", "cuda"],
@@ -87,7 +79,7 @@ def predict(
     from p2pftl.experiments.inference.prediction import predict_files
     from p2pftl.experiments.inference.trained_model import load_model, make_write_error
 
-    trained = load_model(model, trust, device=device)
+    trained = load_model(model, device=device)
     masks = out.with_name(f"{out.stem}-masks")
     page = create_page(trained) if explain else None
     page_file = out.with_name(f"{out.stem}-cases.html")
@@ -148,7 +140,7 @@ def evaluate(
     from p2pftl.reporting.report.pages import evaluation_report
     from p2pftl.reporting.results.summary import serialize_summary
 
-    document = evaluate_model(load_model(model, trust, device=device), data, subgroups or ())
+    document = evaluate_model(load_model(model, device=device), data, subgroups or ())
     for line in evaluation_report.describe_evaluation(document):
         print_text(line)
     try:
@@ -240,7 +232,7 @@ def what_if(
         previews=previews,
         qa_limits=load_limits(limits).limits if limits else QaLimits(),
     )
-    result = run_what_if(load_model(model, trust, device=device), data, options)
+    result = run_what_if(load_model(model, device=device), data, options)
     print_text(f"data {report.describe_data(result)}")
     print_text(format_table(report.tabulate_outcomes(result)).rstrip())
     print_text(report.describe_worst_change(result))
@@ -304,9 +296,9 @@ def export(
         problem = "--public exports the one model that all twins share"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave out --twin, --best and --to")
     if public:
-        _export_public_model(run, format or ExportFormat.torch, out, trust)
+        _export_public_model(run, format or ExportFormat.torch, out)
     elif to is None:
-        _export_models(run, format or ExportFormat.torch, twin, best, out, trust)
+        _export_models(run, format or ExportFormat.torch, twin, best, out)
     elif format or twin or best or out:
         problem = "--to exports curves; --format, --twin, --best and --out are for models"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="use two separate export commands")
@@ -319,7 +311,7 @@ def export(
     return 0
 
 
-def _export_public_model(run: Path, format: ExportFormat, out: Path | None, trust: bool) -> None:
+def _export_public_model(run: Path, format: ExportFormat, out: Path | None) -> None:
     from p2pftl.experiments.inference.export import export_card, export_model
     from p2pftl.experiments.inference.trained_model import find_public_model_file, load_model
     from p2pftl.experiments.runner.public_model import list_public_model_warnings
@@ -327,7 +319,7 @@ def _export_public_model(run: Path, format: ExportFormat, out: Path | None, trus
         describe_public_scores,
     )
 
-    model = load_model(find_public_model_file(run), trust)
+    model = load_model(find_public_model_file(run))
     written, check = export_model(model, format.value, out or model.path.parent)
     card_file = written.with_suffix(".json")
     export_card(model, card_file)
@@ -359,7 +351,7 @@ def _export_public_model(run: Path, format: ExportFormat, out: Path | None, trus
 
 
 def _export_models(
-    run: Path, format: ExportFormat, twin: str | None, best: bool, out: Path | None, trust: bool
+    run: Path, format: ExportFormat, twin: str | None, best: bool, out: Path | None
 ) -> None:
     from p2pftl.experiments.inference.export import export_model
     from p2pftl.experiments.inference.trained_model import (
@@ -376,7 +368,7 @@ def _export_models(
         )
     caveats: list[str] = []
     for file in files:
-        model = load_model(file, trust)
+        model = load_model(file)
         written, check = export_model(model, format.value, out or file.parent)
         print_text(f"model {written} ({check})")
         caveats += model.card["caveats"]

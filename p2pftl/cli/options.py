@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.bundled_scenarios import resolve_scenario_name
 from p2pftl.core.utils.terminal_text import status_line
 
@@ -34,6 +35,23 @@ def _hide_progress(ctx: typer.Context, quiet: bool) -> bool:
 Quiet = Annotated[
     bool, typer.Option("--quiet", "-q", callback=_hide_progress, help="Print the result only.")
 ]
+
+
+def _grant_trust(ctx: typer.Context, trust: bool) -> bool:
+    ctx.with_resource(grant_trust(trust))
+    return trust
+
+
+Trust = Annotated[
+    bool,
+    typer.Option(
+        "--trust",
+        callback=_grant_trust,
+        help="Allow a network from any installed package, and the Python files of a model or a"
+        " finished run. They can run any code.",
+    ),
+]
+"""The option takes effect by its callback, and lasts until the command ends."""
 
 
 ScenarioFile = Annotated[

@@ -15,6 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import count_elements
 from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.gossip_lda.policy import TREE_FORGETS_STATISTICS
 from p2pftl.hospital.membership.consent import LOCAL_KEYS
@@ -102,14 +103,16 @@ def force_safe_settings(values: dict[str, Any]) -> None:
 def load_scenario_from_dict(values: Mapping[str, object], path: Path) -> Scenario:
     """Load a scenario from a dict, as if the dict were the content of the file `path`.
 
-    This runs any Python files that the scenario refers to.
+    This allows any code that the scenario names. A site must have passed `check_terms`, and any
+    other caller must take the values from a scenario that the user has loaded.
 
     Raises:
         ScenarioError: E645 if the scenario cannot run live, and the errors of `load_scenario`
     """
     _check_model_files(values.get("model"))
     document = parse_yaml(dump_yaml(values), path.name, fixed_place=path.name)
-    scenario = load_scenario(path, document=document)
+    with grant_trust():
+        scenario = load_scenario(path, document=document)
     for key, problem, fix in _find_unsupported_settings(scenario):
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=key, fix=fix)
     return pin_pretrained_model(scenario)

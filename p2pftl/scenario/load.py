@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 from pydantic import ValidationError
 
@@ -19,6 +19,7 @@ from p2pftl.core.errors import P2pftlError, ScenarioError, TopologyError, UsageE
 from p2pftl.core.plugins.policy_files import find_policy_files
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.kernel_table import Kernel
+from p2pftl.scanner.simulator.section import DeviceSection
 from p2pftl.scenario.checks import check_kernel_names, find_conflicts
 from p2pftl.scenario.ignored_settings import list_ignored_settings
 from p2pftl.scenario.methods import (
@@ -48,6 +49,7 @@ from p2pftl.scenario.parsing.overrides import (
 )
 from p2pftl.scenario.parsing.validation import (
     SectionField,
+    list_allowed_keys,
     parse_dataclass,
     refers_to_file_or_folder,
 )
@@ -59,6 +61,8 @@ from p2pftl.scenario.serialize import dump_method
 from p2pftl.scenario.source_task import find_source_conflicts, prepare_source_scenario
 
 __all__ = ["load_kernels", "load_scenario", "load_source_task"]
+
+T = TypeVar("T")
 
 BASE = ""  # stands for the scenario itself among the names of its variants
 MAX_VARIANTS = 1000
@@ -283,14 +287,34 @@ def load_kernels(path: Path) -> dict[str, Kernel]:
         ScenarioError: E101 to E135
     """
     document = read_document(path)
-    value = {key: part for key, part in document.value.items() if key == "kernels"}
-    try:
-        file: _KernelFile = parse_dataclass(_KernelFile, value, None)
-    except ValidationError as error:
-        raise explain_validation_error(error, document) from None
+    file = _parse_part(_KernelFile, document)
     for conflict in check_kernel_names(file.kernels):
         raise _explain_conflict(conflict, document)
     return file.kernels
+
+
+@dataclass(frozen=True)
+class _DeviceFile:
+    device: DeviceSection | None = None
+
+
+def load_device_section(path: Path) -> DeviceSection | None:
+    """Load the `device` section of a scenario, without running any of the scenario's code.
+
+    Raises:
+        ScenarioError: E101 to E135
+    """
+    return _parse_part(_DeviceFile, read_document(path)).device
+
+
+def _parse_part(form: type[T], document: Document) -> T:
+    """Validate those keys of a document that are fields of the dataclass `form`."""
+    value = {key: document.value[key] for key in list_allowed_keys(form) if key in document.value}
+    try:
+        part: T = parse_dataclass(form, value, None)
+    except ValidationError as error:
+        raise explain_validation_error(error, document) from None
+    return part
 
 
 def _check_variant_keys(name: str, changes: Document) -> None:

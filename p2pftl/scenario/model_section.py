@@ -19,8 +19,15 @@ from pydantic_core import CoreSchema, core_schema
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError, suggest_name
 from p2pftl.core.plugins.policy_files import REFERENCE_PATTERN, NetworkFile, find_policy_file
+from p2pftl.core.plugins.trust import check_installed_network
 from p2pftl.core.utils.optional import format_install_command
-from p2pftl.learning.config import Backbone, CustomModelSpec, ModelSpec, PretrainedSpec
+from p2pftl.learning.config import (
+    GIVEN_NETWORK,
+    Backbone,
+    CustomModelSpec,
+    ModelSpec,
+    PretrainedSpec,
+)
 from p2pftl.learning.model_card import ModelCard
 from p2pftl.learning.networks.pretrained.hub import (
     CONFIG,
@@ -132,12 +139,16 @@ def _read_model(spec_class: type, value: object, info: ValidationInfo) -> object
         CustomModelSpec, {key: settings[key] for key in settings if key in own_keys}, folder
     )
     arguments = {key: settings[key] for key in settings if key not in own_keys}
-    return replace(
-        spec,
-        backbone=reference.partition("@")[0],
-        arguments=json.dumps(arguments),
-        file=_find_file(reference, folder or Path(), key),
-    )
+    file = _find_file(reference, folder or Path(), key)
+    if file is None and reference != GIVEN_NETWORK:  # which calls only what the user has passed
+        try:
+            check_installed_network(reference, arguments)
+        except P2pftlError as error:
+            raise make_validation_error(
+                error.code, error.problem, error.fix, at=(key,), show_value=False
+            ) from None
+    backbone = reference.partition("@")[0]
+    return replace(spec, backbone=backbone, arguments=json.dumps(arguments), file=file)
 
 
 def _read_pretrained(

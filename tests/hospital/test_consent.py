@@ -216,7 +216,8 @@ def test_federation_code_runs_only_after_allowlisting_and_consent(federated_site
     ("changes", "code"),
     [
         ({"model": {"use": "subprocess.os:system"}}, codes.SITE_LIMIT),
-        ({"model": "torchvision.models:resnet18"}, codes.SITE_LIMIT),
+        ({"model": "torch.fx.graph_module:reduce_graph_module"}, codes.SITE_LIMIT),
+        ({"model": "torchvision.models:get_model"}, codes.SITE_LIMIT),
         ({"model": {"backbone": "resnet18", "weights": "IMAGENET1K_V1"}}, codes.INVALID_FEDERATION),
         ({"model": {"weights": "../../keys/x.safetensors"}}, codes.INVALID_FEDERATION),
         ({"topology": {"use": "file", "path": "/etc/passwd"}}, codes.INVALID_FEDERATION),

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pftl.cli.hospital import prompts
-from p2pftl.cli.options import argument, option
+from p2pftl.cli.options import Trust, argument, option
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.core.utils.progress import track_activity
@@ -421,6 +421,7 @@ def federate(
         option("--prolong", metavar="FILE", help="Propose to run it until --days from today."),
     ] = None,
     folder: SiteFolder = DEFAULT_FOLDER,
+    trust: Trust = False,
 ) -> int:
     """As the organiser, write the federation file that all sites run."""
     from p2pftl.hospital.ledger.ledger_file import check_not_restored

@@ -29,6 +29,7 @@ from typing import Any, TypeVar, cast
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, describe_os_error, suggest_name
+from p2pftl.core.plugins.trust import check_python_file
 from p2pftl.core.utils.optional import suggest_install
 
 T = TypeVar("T")
@@ -212,6 +213,7 @@ def find_policy_file(reference: str, folder: Path) -> tuple[PolicyFile, str]:
     Raises:
         ScenarioError: E126 if the reference is malformed, E139 if the file is missing, cannot be
             read or has another hash
+        UsageError: E139 if the file needs the user's consent, see `trust`
     """
     parts = re.fullmatch(REFERENCE_PATTERN, reference)
     if parts is None:
@@ -281,6 +283,7 @@ def _read_policy_file(stem: str, folder: Path) -> PolicyFile:
             f"no file {stem}.py beside the scenario",
             fix=hint if hint.startswith("did") else f"put it into {folder}",
         )
+    check_python_file(str(paths[0]))
     try:
         return PolicyFile(str(paths[0]), paths[0].read_bytes())
     except OSError as error:

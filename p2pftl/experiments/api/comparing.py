@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.core.utils.optional import require_extra
 from p2pftl.experiments.api.models import PathOrText
@@ -41,12 +42,13 @@ def compare(
     jobs: int | None = None,
     executor: Literal["local", "ray"] = "local",
     quiet: bool = False,
+    trust: bool = False,
     **settings: object,
 ) -> Comparison:
     """Compare methods or variants over several seeds, as `p2pftl compare` does.
 
-    For `scenario`, `model`, `data`, `test`, `classes` and `settings` see `run`. Finished runs in
-    `out` are kept, so the same call continues after an interrupt.
+    For `scenario`, `model`, `data`, `test`, `classes`, `trust` and `settings` see `run`. Finished
+    runs in `out` are kept, so the same call continues after an interrupt.
 
     Args:
         methods: method names such as "gossip" and "fedavg". None compares the scenario's variants,
@@ -81,6 +83,7 @@ def compare(
     with (
         resolve_scenario_arguments(source, settings, classes or {}, executor) as (file, overrides),
         restore_torch_settings(),
+        grant_trust(trust),
     ):
         folder = Path(out or f"runs/{load_scenario(file, overrides).name}-compare").expanduser()
         options = ComparisonOptions(

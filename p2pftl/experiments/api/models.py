@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, suggest_name
+from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.experiments.api.images import UNIT_RANGE, ShapedArray, convert_batch
 from p2pftl.experiments.api.tables import make_table
@@ -37,12 +38,12 @@ def load_model(path: PathOrText, *, model: object = None, trust: bool = False) -
         path: path of the model file
         model: the network as a module, class or function, if it cannot be rebuilt from the file. A
             module is not modified, and its weights are ignored.
-        trust: allow the file to build its network with any installed package, not only torchvision
-            and MONAI
+        trust: allow the model to run the Python files beside it, and to build its network with any
+            installed package, not only torchvision and MONAI
 
     Raises:
         P2pftlError: E501, E502 or E505 for an invalid file; E139 if the model's custom code is not
-            next to the file, or if `model` is required
+            next to the file or needs `trust`, or if `model` is required
     """
     network = None
     if model is not None:
@@ -179,6 +180,7 @@ class Model:
         max_flips: float = 0.05,
         previews: bool = False,
         out: PathOrText | None = None,
+        trust: bool = False,
     ) -> DataFrame:
         """Return a table of how many decisions flip if the images are scanned with other settings.
 
@@ -199,6 +201,7 @@ class Model:
             max_flips: share of flipped decisions that is tolerated
             previews: whether the page shows real patients' images
             out: HTML page to write or replace, with a .json file beside it; None for no files
+            trust: allow any code that `data` names, if it is a run folder or a scenario
 
         Raises:
             P2pftlError: E118 or E336 if the images cannot be rescanned in this way, E620 if the
@@ -219,7 +222,8 @@ class Model:
             max_flips=max_flips,
             previews=previews,
         )
-        result = run_what_if(self._trained, Path(data).expanduser(), options)
+        with grant_trust(trust):
+            result = run_what_if(self._trained, Path(data).expanduser(), options)
         for note in what_if_report.list_limitations(result):
             notices.info(f"note {note}")
         if out:

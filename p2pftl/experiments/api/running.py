@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.experiments.api.models import PathOrText
 from p2pftl.experiments.api.runs import Run, open
@@ -41,6 +43,7 @@ def run(
     quiet: bool = False,
     force: bool = False,
     report: bool = True,
+    trust: bool = False,
     **settings: object,
 ) -> Run:
     """Run a scenario, as `p2pftl run` does, and return the run. Progress is printed.
@@ -67,6 +70,8 @@ def run(
         quiet: print only the result
         force: replace an earlier run in `out`
         report: write report.html, which takes some seconds
+        trust: allow the scenario to name a network from any installed package, not only torchvision
+            and MONAI
         settings: scenario keys to override, such as `rounds=5` or `training={"lr": 0.01}`. A
             mapping is merged into its section, but replaces the section if it is empty or has
             `use`. `topology`, or its `use`, may be a networkx graph.
@@ -92,16 +97,19 @@ def run(
     elif isinstance(source, Path) and folder:
         check_outside_scenario(folder, source, "run")
     settings |= {"model": model, "data": data, "test": test}
-    with resolve_scenario_arguments(
-        source, settings, classes or {}, executor, resume=resume
-    ) as provided:
+    with (
+        grant_trust(trust),
+        resolve_scenario_arguments(
+            source, settings, classes or {}, executor, resume=resume
+        ) as provided,
+    ):
         checked = load_scenario(*provided, variant=variant, method=method)
         for note in list_method_notes(checked, *provided, method):
             notices.warning("%s", note)
     if model is None and checked.model.backbone == GIVEN_NETWORK:
         _check_network_unchanged(checked)
     folder = folder or choose_run_path(checked.name)
-    with restore_torch_settings(), nullcontext() if quiet else show_progress():
+    with grant_trust(trust), restore_torch_settings(), nullcontext() if quiet else show_progress():
         outcome = run_scenario(
             checked,
             out=folder,
@@ -115,7 +123,7 @@ def run(
     notices.info("\n".join(outcome.lines))
     if outcome.interrupted:
         raise KeyboardInterrupt
-    return open(folder)
+    return replace(open(folder), is_trusted=True)
 
 
 def _check_network_unchanged(scenario: Scenario) -> None:

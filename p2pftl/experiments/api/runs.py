@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -64,10 +64,12 @@ class Run:
     Attributes:
         path: folder of the run
         summary: content of summary.json
+        is_trusted: whether the run's models may run their code, as for the result of `p2pftl.run`
     """
 
     path: Path
     summary: Mapping[str, Any]
+    is_trusted: bool = field(default=False, compare=False)
 
     @property
     def headline(self) -> Headline:
@@ -115,13 +117,13 @@ class Run:
     ) -> Model:
         """Load a twin's final model or, with `best`, its best model on validation data.
 
-        For `model` and `trust` see `load_model`.
+        For `model` and `trust` see `load_model`. The result of `p2pftl.run` needs no `trust`.
 
         Raises:
             CheckpointError: E501 if the run has no such model
         """
         file = trained_model.find_model_file(self.path, str(name), best)
-        return load_model(file, model=model, trust=trust)
+        return load_model(file, model=model, trust=trust or self.is_trusted)
 
     def compare(self, other: Run | PathOrText) -> DataFrame:
         """Return the test scores of two runs and their difference (self minus other).

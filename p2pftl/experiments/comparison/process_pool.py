@@ -19,6 +19,7 @@ from pathlib import Path
 import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError, describe_os_error
+from p2pftl.core.plugins.trust import is_trust_granted
 from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
@@ -128,6 +129,8 @@ class RunProcessPool:
 
     def _start_process(self, spec: RunSpec) -> _RunProcess:
         command = ["run", "--executor", self.executor, "--quiet", "--no-report"]
+        if is_trust_granted():
+            command.append("--trust")
         if spec.can_resume:
             command += ["--resume", str(spec.scenario_file), "--out", str(spec.folder)]
         else:
@@ -150,7 +153,7 @@ class RunProcessPool:
     def _start_worker(self, log_file: Path) -> subprocess.Popen[bytes]:
         with log_file.open("wb") as log:
             process = subprocess.Popen(
-                [sys.executable, "-m", "p2pftl.cli.worker"],
+                [sys.executable, "-P", "-m", "p2pftl.cli.worker"],
                 bufsize=0,
                 env=_build_environment(),
                 stdin=subprocess.PIPE,

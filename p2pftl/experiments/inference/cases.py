@@ -16,6 +16,7 @@ from PIL import Image
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.plugins.trust import withhold_trust
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.optional import require_extra
 from p2pftl.data.boxes import BoxCohort
@@ -232,7 +233,7 @@ def write_example_predictions(
 
     Raises:
         P2pftlError: E501 if the run has no models, E503 if its data have changed, E510, E620 for a
-            model without saliency maps
+            model without saliency maps, E139 if the run's code needs the user's consent
     """
     record = load_run(run)
     files = list_model_files(run)
@@ -240,9 +241,10 @@ def write_example_predictions(
     twin = min(
         files, key=lambda name: (name in state.attackers, -state.get_participant(name).round)
     )
-    model = load_model(files[twin], trust=True)  # the run's scenario builds this network as well
+    model = load_model(files[twin])
     page = create_page(model)
-    plan = restore_at_site(run, twin) if record.site else restore_plan(run)
+    with withhold_trust():
+        plan = restore_at_site(run, twin) if record.site else restore_plan(run)
     samples = plan.shards[twin].test
     source = plan.scenario.data.source
     classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)

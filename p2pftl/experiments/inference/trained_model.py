@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -27,6 +25,7 @@ from p2pftl.core.plugins.policy_files import (
     find_policy_file,
     use_in_memory_policy_file,
 )
+from p2pftl.core.plugins.trust import grant_trust, withhold_trust
 from p2pftl.core.utils.logs import notices
 from p2pftl.data.bags import Pooling, Unit
 from p2pftl.experiments.inference.card_checks import (
@@ -34,7 +33,7 @@ from p2pftl.experiments.inference.card_checks import (
     validate_model_card_for_task,
 )
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PUBLIC_MODEL_FILE
-from p2pftl.learning.config import GIVEN_NETWORK, CustomModelSpec, Device, DeviceChoice
+from p2pftl.learning.config import Device, DeviceChoice
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.probes import (
@@ -54,9 +53,6 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from p2pftl.learning.model_card import ModelCard
-
-NETWORK_PACKAGES = ("torchvision.models", "monai.networks.nets")  # they only build networks
-_NETWORKS_THAT_FETCH = ("Transchex", "MultiModal", "get_model")
 
 
 @dataclass(frozen=True)
@@ -251,7 +247,7 @@ def load_model(
     executed. The network must reproduce the predictions that its run recorded for the probe images.
 
     Args:
-        trust: allow the file to call a function of any installed package with any arguments
+        trust: allow the model to run its Python files, and to call any installed package
         network: `use` and arguments that replace those of the file's section `model`
         device: where the model predicts. `auto` is the GPU if there is one
 
@@ -267,7 +263,7 @@ def load_model(
     size = card["input"]["size"] or 0
     folder = _find_code_folder(path)
     try:
-        with ExitStack() as provided:
+        with grant_trust(trust), withhold_trust(), ExitStack() as provided:
             for file in find_code_files(card, folder):
                 digest = file.sha256[:12]
                 notices.info(f"this model runs code from {file.path} (SHA-256 {digest}...)")
@@ -281,11 +277,6 @@ def load_model(
             code = codes.INCOMPATIBLE_VERSION
             raise CheckpointError(code, problem, where=str(path), fix=fix) from None
         raise type(error)(error.code, error.problem, where=str(path), fix=error.fix) from None
-    trust = trust or model.backbone == GIVEN_NETWORK  # it calls only what the user has passed
-    if isinstance(model, CustomModelSpec) and not trust and _needs_trust(model):
-        problem = f"the model file would call {model.backbone} with arguments of its choice"
-        fix = "if you trust the file's author, add --trust (in Python: trust=True)"
-        raise UsageError(codes.USER_CODE_NOT_LOADED, problem, where=str(path), fix=fix)
     validate_model_card_for_task(card, task, str(path))
     from p2pftl.learning.networks.precision import choose_device  # imports torch
 
@@ -293,17 +284,6 @@ def load_model(
     loaded = TrainedModel(path, card, task, data, tensors, choose_device(device, "device"))
     _check_probe_predictions(loaded)
     return loaded
-
-
-def _needs_trust(model: CustomModelSpec) -> bool:
-    """Return whether building a package's network could run code, download or read files."""
-    package, _, name = model.backbone.partition(":")
-    texts = (text for _, text in iterate_strings(json.loads(model.arguments)))
-    return model.file is None and (
-        package not in NETWORK_PACKAGES
-        or name in _NETWORKS_THAT_FETCH
-        or any(re.search(r"[/:.\\]", text) for text in texts)  # a path or an address
-    )
 
 
 def _check_probe_predictions(model: TrainedModel) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import SinkPolicy
+from p2pftl.core.plugins.trust import is_trust_granted
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import label_activities, track_activity
 from p2pftl.data.cache import workers
@@ -116,6 +117,8 @@ def run_scenario(
             return read_outcome(out, line)
     folder = RunFolder(out, scenario.name, force=force, resume=resume)
     hint = f"continue with: p2pftl run --resume {shlex.quote(str(folder.path))}"
+    if is_trust_granted():
+        hint += " --trust"
     report_if_killed = reaper.register_cleanup_module(
         "p2pftl", "report", str(folder.path.absolute())
     )

@@ -17,6 +17,7 @@ from pydantic import Field
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.policy_files import CODE_FOLDER
+from p2pftl.core.plugins.trust import is_known_network
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.terminal_text import format_count, quote_text
 from p2pftl.hospital.ledger.ledger_file import open_decisions, read_decisions, record_decisions
@@ -29,7 +30,7 @@ from p2pftl.hospital.membership.federation_file import (
     Terms,
     read_federation,
 )
-from p2pftl.hospital.membership.model_inputs import describe_model_inputs
+from p2pftl.hospital.membership.model_inputs import describe_model_inputs, read_model_call
 from p2pftl.hospital.membership.outgoing import list_outgoing_values, list_reconstruction_risks
 from p2pftl.hospital.membership.privacy_terms import (
     check_privacy_terms,
@@ -472,6 +473,9 @@ def _list_code(file: FederationFile) -> dict[str, str]:
         stem, colon, _ = text.partition(":")
         if may_name_code and colon and f"{CODE_FOLDER}/{stem}.py" not in code:
             code[text] = text
+    network, arguments = read_model_call(file)
+    if is_known_network(network, arguments):
+        code.pop(network, None)
     return code
 
 

@@ -116,7 +116,7 @@ def list_approval_notes(file: FederationFile) -> list[str]:
     ]
 
 
-def _read_model(file: FederationFile) -> tuple[str, dict[str, Any]]:
+def read_model_call(file: FederationFile) -> tuple[str, dict[str, Any]]:
     """Return the scenario's network name and, for a custom network, its arguments."""
     section = file.scenario.value.get("model")
     if not isinstance(section, dict):
@@ -145,7 +145,7 @@ def _check_files_are_named(file: FederationFile) -> None:
 
 def _find_publication(one: ModelInput, file: FederationFile) -> PublishedModelFile | None:
     """Look up the published file that a model input claims to be, or return None."""
-    network = _read_model(file)[0]
+    network = read_model_call(file)[0]
     if one.key == "model.config_file":
         return find_hub_file(network, CONFIG)
     if one.key == "model.weights":

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError, suggest_name
 from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, import_policy_file
+from p2pftl.core.plugins.trust import NETWORK_PACKAGES
 from p2pftl.core.utils.optional import suggest_install
 from p2pftl.learning.config import CustomModelSpec, ModelSpec
 from p2pftl.learning.networks.inputs import (
@@ -73,7 +74,7 @@ def _find_builder(spec: CustomModelSpec) -> Callable[..., object]:
 
     Raises:
         ScenarioError: E126 if the name does not exist, E139 if its module cannot be imported, E140
-            if it is in an installed package and is not declared to return a network
+            if it is in a known package and is not declared to return a network
     """
     module_name, _, name = spec.backbone.rpartition(":")
     try:
@@ -93,14 +94,14 @@ def _find_builder(spec: CustomModelSpec) -> Callable[..., object]:
             f"the module {module_name} has no class or function {name}",
             fix=suggest_name(name, names),
         )
-    if spec.file is None:
-        # A scenario alone must not be able to run any function, such as torch.load.
+    if module_name in NETWORK_PACKAGES:
+        # These packages run without consent, but also have functions that download files.
         result = found if isinstance(found, type) else get_type_hints(found).get("return")
         if not (isinstance(result, type) and issubclass(result, nn.Module)):
             raise ScenarioError(
                 codes.USER_CODE_FAILED,
                 "model.use is neither an nn.Module subclass nor a function annotated to return one",
-                fix="annotate it with -> nn.Module, or call it in a file beside the scenario",
+                fix="name a network, or call the function in a file beside the scenario",
             )
     return found
 

@@ -319,7 +319,7 @@ def test_load_model_rejects_malformed_model_card(run: p2pftl.Run, tmp_path: Path
             p2pftl.load_model(forge_card(run, tmp_path / "m", **changes))
 
 
-def test_load_model_requires_trust_or_prints_notice_before_running_custom_code(
+def test_load_model_requires_trust_and_prints_notice_before_running_custom_code(
     run: p2pftl.Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     hostile = {"use": "numpy.testing:runstring", "astr": "print('ran')", "dict": {}}
@@ -331,6 +331,9 @@ def test_load_model_requires_trust_or_prints_notice_before_running_custom_code(
     (tmp_path / "here/own.py").write_text("print('ran'); raise SystemExit")
     with pytest.raises(P2pftlError, match="E139"):
         p2pftl.load_model(forge_card(run, tmp_path / "here/m", task={"use": "own:Task"}))
+    assert not capsys.readouterr().out
+    with pytest.raises(P2pftlError, match="E139"):
+        p2pftl.load_model(tmp_path / "here/m", trust=True)
     first, second = capsys.readouterr().out.splitlines()
     assert (first.startswith("this model runs code"), second) == (True, "ran")
 

@@ -206,10 +206,5 @@ def test_custom_network_errors_report_cause_and_source_line() -> None:
     assert "cannot be imported" in refusal(CustomModelSpec(backbone="p2pftl.nowhere:Net"))
 
 
-@pytest.mark.parametrize(("name", "key"), [("torch:load", "f"), ("torch.hub:load", "repo_or_dir")])
-def test_backbone_setting_cannot_call_arbitrary_functions(
-    name: str, key: str, tmp_path: Path
-) -> None:
-    arguments = json.dumps({key: str(tmp_path / "pickled"), "model": "a"})
-    assert "E140" in refusal(CustomModelSpec(backbone=name, arguments=arguments))
-    assert "annotated to return one" in refusal(CustomModelSpec(backbone=name, arguments=arguments))
+def test_function_of_known_package_must_be_declared_to_return_network() -> None:
+    assert "E140" in refusal(CustomModelSpec(backbone="torchvision.models:list_models"))

@@ -552,10 +552,9 @@ def _get_device_day(place: Path) -> float:
     run = _find_run_folder(place)
     if run is None:
         return SECONDS_PER_DAY
-    from p2pftl.scenario.load import load_scenario
-    from p2pftl.scenario.removed_keys import FINISHED_RUN_OVERRIDES
+    from p2pftl.scenario.load import load_device_section
 
-    device = load_scenario(run / "scenario.yaml", FINISHED_RUN_OVERRIDES).device
+    device = load_device_section(run / "scenario.yaml")
     return SECONDS_PER_DAY if device is None else device.day_s
 
 
