@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 import unicodedata
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from numbers import Real
 from typing import Any
@@ -50,7 +50,6 @@ def convert_graph(
     *,
     disconnected: bool = False,
     where: str = "",
-    locate_edge: Callable[[Any, Any], str] | None = None,
     notes: Sequence[str] = (),
 ) -> Topology:
     """Return the static topology of a graph without parallel edges.
@@ -63,7 +62,6 @@ def convert_graph(
         names: the twin name of each node, in the order of the topology
         disconnected: whether to allow twins that cannot reach each other
         where: the origin of the graph, for errors
-        locate_edge: returns the origin of one edge, for errors
 
     Raises:
         TopologyError: E202 for a self-loop, E204, E209, or E212 for an invalid attribute
@@ -71,9 +69,8 @@ def convert_graph(
     check_graph_size(len(graph), graph.number_of_edges())
     links: dict[Pair, LinkOverride] = {}
     for source, target, own in graph.edges(data=True):
-        place = locate_edge(source, target) if locate_edge else where
         attributes = graph.graph.get("edge_default", {}) | own  # networkx applies no <default>
-        if values := read_link_values(source, target, attributes, place):
+        if values := read_link_values(source, target, attributes, where):
             links[names[source], names[target]] = LinkOverride(**values)
             if not graph.is_directed():
                 links[names[target], names[source]] = LinkOverride(**values)

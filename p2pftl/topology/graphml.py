@@ -1,30 +1,23 @@
-"""Read a topology from a GraphML file, reporting errors with line numbers where possible."""
+"""Read a topology from a GraphML file."""
 
 from __future__ import annotations
 
 import difflib
 import warnings
-from collections.abc import Mapping
+from collections import Counter
 from pathlib import Path
-from typing import NoReturn
 from xml.etree.ElementTree import Element, ParseError, fromstring
-from xml.parsers import expat
 
 import networkx as nx
 
 from p2pftl.core import codes
 from p2pftl.core.errors import TopologyError, suggest_name
 from p2pftl.topology.conversion import convert_graph, read_labels
-from p2pftl.topology.graph import (
-    Pair,
-    Topology,
-    check_names,
-)
+from p2pftl.topology.edge_list import Edge, add_edges
+from p2pftl.topology.graph import Topology, check_names
 
 MAX_FILE_BYTES = 10_000_000
 """Largest file that is read, bytes."""
-
-_TYPES = ("boolean", "int", "long", "float", "double", "string")
 
 
 def read_graphml(path: str, *, disconnected: bool = False) -> Topology:
@@ -39,17 +32,21 @@ def read_graphml(path: str, *, disconnected: bool = False) -> Topology:
         ScenarioError: E124 or E125 for an invalid name
     """
     data = read_topology_file(path)
-    scan = _GraphmlScan(data, path)
-    drawn = _parse_graphml(data, path)
-    return convert_graph(
-        "file",
-        drawn,
-        _map_twin_names(drawn, scan, path),
-        disconnected=disconnected,
-        where=path,
-        locate_edge=lambda source, target: f"{path}:{scan.find_edge_line(source, target)}",
-        notes=scan.notes,
-    )
+    try:
+        root = fromstring(data)
+    except (ParseError, ValueError, LookupError):
+        problem = "the GraphML file is not well-formed XML"
+        fix = "save it as GraphML again"
+        raise TopologyError(codes.INVALID_GRAPHML, problem, where=path, fix=fix) from None
+    _check_nodes(root, path)
+    drawn = _parse_graphml(data, root, path)
+    graph: nx.Graph[str] = nx.DiGraph() if drawn.is_directed() else nx.Graph()
+    graph.graph.update(drawn.graph)
+    graph.add_nodes_from(drawn.nodes(data=True))
+    notes = add_edges(graph, (Edge(a, b, own, path) for a, b, own in drawn.edges(data=True)))
+    names = read_labels(graph)
+    check_names(names.values(), where=path)
+    return convert_graph("file", graph, names, disconnected=disconnected, where=path, notes=notes)
 
 
 def read_topology_file(path: str) -> bytes:
@@ -94,104 +91,35 @@ def _list_siblings(path: Path) -> list[str]:
         return []
 
 
-class _GraphmlScan:
-    """A first pass over GraphML that records line numbers and finds errors networkx ignores.
-
-    Attributes:
-        notes: a warning for each duplicate edge. The last definition of an edge is used.
-    """
-
-    def __init__(self, data: bytes, path: str) -> None:
-        self.node_lines: dict[str, int] = {}
-        self.notes: list[str] = []
-        self._edge_lines: dict[Pair, int] = {}
-        self._path = path
-        self._graphs = 0
-        self._directed = False
-        self._parser = expat.ParserCreate(namespace_separator=" ")
-        self._parser.StartElementHandler = self._read_element
-        # Entities could expand without bound, or name other files.
-        self._parser.StartDoctypeDeclHandler = lambda *_: self._refuse(
-            codes.INVALID_GRAPHML,
-            "a DOCTYPE or entity is not allowed in a GraphML file",
-            "remove it",
-        )
-        try:
-            self._parser.Parse(data, True)
-        except (expat.ExpatError, ValueError, LookupError):
-            self._refuse(
-                codes.INVALID_GRAPHML,
-                "the GraphML file is not well-formed XML",
-                "save it as GraphML again",
-            )
-        self._check_graph()
-
-    def find_edge_line(self, source: str, target: str) -> int:
-        """Return the line number of the last edge from `source` to `target`."""
-        return self._edge_lines[self._pair(source, target)]
-
-    def _read_element(self, tag: str, attributes: Mapping[str, str]) -> None:
-        match tag.rpartition(" ")[2]:
-            case "graph":
-                self._graphs += 1
-                self._directed = attributes.get("edgedefault") == "directed"
-            case "node" if self._graphs == 1:
-                if (name := attributes.get("id", "")) in self.node_lines:
-                    self._refuse(codes.INVALID_GRAPHML, f"node id {name[:64]!a} occurs twice")
-                self.node_lines[name] = self._parser.CurrentLineNumber
-            case "edge":
-                self._add_edge(attributes.get("source", ""), attributes.get("target", ""))
-            case "key" if "attr.name" in attributes:
-                name = attributes["attr.name"]
-                kind = attributes.get("attr.type", "string")
-                if kind not in _TYPES:
-                    problem = f"attribute {name[:64]!a} has the unknown type {kind[:64]!a}"
-                    fix = "allowed: " + ", ".join(_TYPES)
-                    self._refuse(codes.INVALID_GRAPH_ATTRIBUTE, problem, fix)
-
-    def _add_edge(self, source: str, target: str) -> None:
-        pair = self._pair(source, target)
-        line = self._parser.CurrentLineNumber
-        if pair in self._edge_lines:
-            self.notes.append(
-                f"{codes.DUPLICATE_EDGE} {self._path}:{line}: edge {source} - {target} is drawn"
-                f" twice (line {self._edge_lines[pair]}), the last one counts"
-            )
-        self._edge_lines[pair] = line
-
-    def _check_graph(self) -> None:
-        if self._graphs != 1:
-            problem = f"the GraphML file holds {self._graphs} graphs, but exactly one is needed"
-            raise TopologyError(codes.INVALID_GRAPHML, problem, where=self._path)
-        if not self.node_lines:
-            raise TopologyError(
-                codes.INVALID_GRAPHML, "the GraphML file holds no nodes", where=self._path
-            )
-        for pair, line in self._edge_lines.items():  # only now: an edge may precede its nodes
-            for end in pair:
-                if end not in self.node_lines:
-                    fix = suggest_name(end[:64], list(self.node_lines)[:50])
-                    problem = f"the graph has an edge to unknown twin {end[:64]!a}"
-                    self._refuse(codes.UNKNOWN_NODE, problem, fix, line)
-
-    def _pair(self, source: str, target: str) -> Pair:
-        return (source, target) if self._directed else (min(source, target), max(source, target))
-
-    def _refuse(self, code: str, problem: str, fix: str = "", line: int = 0) -> NoReturn:
-        where = f"{self._path}:{line or self._parser.CurrentLineNumber}"
-        raise TopologyError(code, problem, where=where, fix=fix)
+def _check_nodes(root: Element, path: str) -> None:
+    """Refuse the faults for which networkx would silently drop, merge or create twins."""
+    graphs = len(root.findall(".//{*}graph"))
+    nodes = Counter(node.get("id", "") for node in root.iterfind(".//{*}node"))
+    if graphs != 1 or not nodes:
+        problem = f"the GraphML file holds {graphs} graphs and {len(nodes)} nodes"
+        fix = "save exactly one graph with at least one node"
+        raise TopologyError(codes.INVALID_GRAPHML, problem, where=path, fix=fix)
+    name, count = nodes.most_common(1)[0]
+    if count > 1:
+        problem = f"node id {name[:64]!a} occurs {count} times"
+        raise TopologyError(codes.INVALID_GRAPHML, problem, where=path, fix="keep one of them")
+    for edge in root.iterfind(".//{*}edge"):
+        for end in (edge.get("source", ""), edge.get("target", "")):
+            if end not in nodes:
+                problem = f"the graph has an edge to unknown twin {end[:64]!a}"
+                fix = suggest_name(end[:64], list(nodes)[:50])
+                raise TopologyError(codes.UNKNOWN_NODE, problem, where=path, fix=fix)
 
 
-def _parse_graphml(data: bytes, path: str) -> nx.Graph[str]:
-    """Parse GraphML with networkx, keeping only the last of any parallel edges."""
+def _parse_graphml(data: bytes, root: Element, path: str) -> nx.Graph[str]:
+    """Parse GraphML with networkx, given also the root element of its XML."""
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             drawn: nx.Graph[str] = next(nx.GraphMLReader()(string=data))
-            drawn.graph.update(_read_defaults(fromstring(data)))
+            drawn.graph.update(_read_defaults(root))
     except (
         nx.NetworkXError,
-        ParseError,
         ValueError,
         TypeError,
         AttributeError,
@@ -206,11 +134,7 @@ def _parse_graphml(data: bytes, path: str) -> nx.Graph[str]:
             where=path,
             fix=fix,
         ) from error
-    simple = nx.DiGraph(drawn) if drawn.is_directed() else nx.Graph(drawn)
-    for source, target, own in drawn.edges(data=True):  # the conversion merges their attributes
-        simple[source][target].clear()
-        simple[source][target].update(own)
-    return simple
+    return drawn
 
 
 def _read_defaults(root: Element) -> dict[str, dict[str, object]]:
@@ -225,13 +149,3 @@ def _read_defaults(root: Element) -> dict[str, dict[str, object]]:
         }
         for kind in ("node", "edge")
     }
-
-
-def _map_twin_names(drawn: nx.Graph[str], scan: _GraphmlScan, path: str) -> dict[str, str]:
-    """Map each GraphML node id to a validated twin name."""
-    labels = read_labels(drawn)
-    names = {key: labels[key] for key in scan.node_lines}
-    for key, line in scan.node_lines.items():
-        check_names([names[key]], where=f"{path}:{line}")
-    check_names(names.values(), where=path)
-    return names

@@ -1,4 +1,4 @@
-"""GraphML topologies: attributes are used, and errors name their line."""
+"""GraphML topologies: attributes are used, and faults are refused."""
 
 from __future__ import annotations
 
@@ -130,14 +130,12 @@ def test_graphml_twin_names_come_from_node_name_attribute(draw: Path) -> None:
     assert read_graphml(str(draw)).names == ("site-0", "site-1", "site-2")
 
 
-def test_graphml_duplicate_edge_warns_with_line_numbers_and_last_wins(draw: Path) -> None:
+def test_graphml_duplicate_edge_warns_and_last_wins(draw: Path) -> None:
     draw.write_text(
         drawn(NODES + CHAIN + '\n<edge source="b" target="a"><data key="l">0.5</data></edge>')
     )
     topology = read_graphml(str(draw))
     assert topology.notes[0].startswith("E203")
-    assert ":10:" in topology.notes[0]
-    assert "line 9" in topology.notes[0]
     assert topology.links["a", "b"].latency == 0.5
 
 
@@ -157,64 +155,55 @@ BOMB = (
     ' "&a;&a;">]>\n<graphml>&b;</graphml>'
 )
 BAD = {
-    "edge to an unknown twin": (
-        drawn(NODES + CHAIN + '\n<edge source="a" target="d"/>'),
-        "E201",
-        ":10",
-    ),
-    "self loop": (drawn(NODES + CHAIN + '\n<edge source="c" target="c"/>'), "E202", ":10"),
-    "disconnected": (drawn(NODES + '<edge source="a" target="b"/>'), "E204", ""),
-    "directed, not strongly connected": (drawn(NODES + CHAIN, directed=True), "E204", ""),
-    "entity bomb": (BOMB, "E211", ":2"),
-    "external entity": ('<!DOCTYPE x SYSTEM "file:///etc/passwd"><graphml/>', "E211", ":1"),
-    "not XML": ("twins: 8\n", "E211", ":1"),
-    "cut off": (drawn(NODES)[:-20], "E211", ":"),
-    "other XML": ("<html><body/></html>", "E211", ""),
-    "empty graph": (drawn(""), "E211", ""),
+    "edge to an unknown twin": (drawn(NODES + CHAIN + '\n<edge source="a" target="d"/>'), "E201"),
+    "self loop": (drawn(NODES + CHAIN + '\n<edge source="c" target="c"/>'), "E202"),
+    "disconnected": (drawn(NODES + '<edge source="a" target="b"/>'), "E204"),
+    "directed, not strongly connected": (drawn(NODES + CHAIN, directed=True), "E204"),
+    "entity bomb": (BOMB, "E211"),
+    "external entity": ('<!DOCTYPE x SYSTEM "file:///etc/passwd"><graphml/>', "E211"),
+    "not XML": ("twins: 8\n", "E211"),
+    "cut off": (drawn(NODES)[:-20], "E211"),
+    "other XML": ("<html><body/></html>", "E211"),
+    "empty graph": (drawn(""), "E211"),
     "two graphs": (
         drawn(NODES + CHAIN).replace("</graph>", '</graph><graph edgedefault="undirected"/>'),
         "E211",
-        "",
     ),
-    "node twice": (drawn(NODES + '\n<node id="b"/>' + CHAIN), "E211", ":10"),
+    "node twice": (drawn(NODES + '\n<node id="b"/>' + CHAIN), "E211"),
     "unknown attribute type": (
         drawn(NODES + CHAIN).replace('attr.type="int"', 'attr.type="colour"'),
         "E212",
-        ":4",
     ),
-    "text for a number": (drawn(NODES + EDGE.format("l", "fast")), "E212", ""),
-    "number in a string attribute": (drawn(NODES + EDGE.format("t", "0.1")), "E212", ":9"),
-    "negative latency": (drawn(NODES + EDGE.format("l", "-1")), "E212", ":9"),
-    "latency nan": (drawn(NODES + EDGE.format("l", "nan")), "E212", ":9"),
-    "bandwidth 0": (drawn(NODES + EDGE.format("w", "0")), "E212", ":9"),
-    "undeclared key": (drawn(NODES + EDGE.format("zz", "1")), "E212", ""),
-    "hyperedge": (drawn(NODES + CHAIN + '<hyperedge><endpoint node="a"/></hyperedge>'), "E212", ""),
+    "text for a number": (drawn(NODES + EDGE.format("l", "fast")), "E212"),
+    "number in a string attribute": (drawn(NODES + EDGE.format("t", "0.1")), "E212"),
+    "negative latency": (drawn(NODES + EDGE.format("l", "-1")), "E212"),
+    "latency nan": (drawn(NODES + EDGE.format("l", "nan")), "E212"),
+    "bandwidth 0": (drawn(NODES + EDGE.format("w", "0")), "E212"),
+    "undeclared key": (drawn(NODES + EDGE.format("zz", "1")), "E212"),
+    "hyperedge": (drawn(NODES + CHAIN + '<hyperedge><endpoint node="a"/></hyperedge>'), "E212"),
     "reserved name": (
         drawn(NODES.replace('"b"', '"cloud"') + CHAIN.replace('"b"', '"cloud"')),
         "E125",
-        ":9",
     ),
     "name with a slash": (
         drawn(NODES.replace('"b"', '"a/b"') + CHAIN.replace('"b"', '"a/b"')),
         "E125",
-        ":9",
     ),
     "names that differ in case": (
         drawn(NODES.replace('"b"', '"A"') + CHAIN.replace('"b"', '"A"')),
         "E125",
-        "",
     ),
 }
 
 
 @pytest.mark.parametrize("what", BAD)
-def test_invalid_graphml_is_rejected_with_error_code_and_line(what: str, draw: Path) -> None:
-    text, code, line = BAD[what]
+def test_invalid_graphml_is_rejected_with_error_code_and_file(what: str, draw: Path) -> None:
+    text, code = BAD[what]
     draw.write_text(text)
     with pytest.raises(P2pftlError) as caught:
         read_graphml(str(draw))
     assert caught.value.code == code
-    assert caught.value.where.startswith(str(draw) + line)
+    assert caught.value.where == str(draw)
     assert "\n" not in str(caught.value)
 
 
