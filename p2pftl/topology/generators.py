@@ -1,29 +1,22 @@
 """Call the graph generators of networkx by name.
 
-A scenario may come from a stranger. It can therefore name only a function that networkx exports
-from its generator modules, and pass it only numbers. The size of the result cannot be told from
-the arguments: `balanced_tree(10, 9)` has a billion nodes. So a scenario's generator runs in a child
-process with limited memory and CPU time, which executes this module.
+A scenario can name only a function that networkx exports from its generator modules, and pass it
+only numbers. A federation contains the edges of the graph instead, so a site calls no generator.
 """
 
 from __future__ import annotations
 
 import inspect
 import json
-import os
 import resource
-import signal
-import subprocess
-import sys
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from difflib import get_close_matches
 from functools import cache, lru_cache, partial
-from pathlib import Path
-from tempfile import NamedTemporaryFile
 from typing import Any
 
 import networkx as nx
+import psutil
 
 from p2pftl.core import codes
 from p2pftl.core.errors import TopologyError, suggest_name
@@ -35,7 +28,6 @@ MAX_DRAWS = 100
 """Number of draws of a random graph before it is rejected as disconnected."""
 
 MAX_BYTES = 1 << 30
-MAX_CPU_SECONDS = 30
 _MODULES = ("networkx.generators.", "networkx.algorithms.bipartite.generators")
 _OBJECT_PARAMETERS = {"create_using", "default", "backend", "backend_kwargs", "initial_graph"}
 
@@ -54,7 +46,7 @@ def list_generators() -> dict[str, Callable[..., Any]]:
 def draw_graph(
     name: str, arguments: Mapping[str, Any], make_seed: Callable[[int], int], draws: int = MAX_DRAWS
 ) -> nx.Graph[int]:
-    """Call a generator in this process, and number the sorted nodes of its graph from 0.
+    """Call a generator, and number the sorted nodes of its graph from 0.
 
     A random graph is drawn until it is connected. The last of the `draws` is returned in any case.
 
@@ -83,23 +75,55 @@ def draw_graph(
     return numbered
 
 
-def draw_untrusted_graph(
+def draw_named_graph(
     name: str, arguments: Mapping[str, Any], seed: int, draws: int
-) -> nx.MultiGraph[int]:
-    """Check a scenario's call, and return the edges of `draw_graph` from a child process.
+) -> nx.Graph[int]:
+    """Check a scenario's call of a generator, and return the read-only result of `draw_graph`.
 
     Raises:
         TopologyError: E205 for an invalid name or argument, E209 if the graph is too large
     """
     _check_call(name, arguments)
     seed = seed if _needs_seed(name, arguments) else 0  # one cached result for all seeds
-    reply = _ask_child(json.dumps([name, arguments, seed, draws]))
-    if "code" in reply:
-        raise TopologyError(reply["code"], reply["problem"], fix=reply["fix"])
-    graph: nx.MultiGraph[int] = nx.MultiDiGraph() if reply["directed"] else nx.MultiGraph()
-    graph.add_nodes_from(range(reply["nodes"]))
-    graph.add_edges_from(reply["edges"])
-    return graph
+    return _draw_once(name, json.dumps(arguments), seed, draws)
+
+
+@lru_cache(maxsize=8)  # a topology is built several times for each run
+def _draw_once(name: str, arguments: str, seed: int, draws: int) -> nx.Graph[int]:
+    # Generators that use NumPy accept only seeds of 32 bits.
+    make_seed = partial(derive_seed, seed, "topology", name, bits=32)
+    try:
+        with _limit_memory():
+            return draw_graph(name, json.loads(arguments), make_seed, draws)
+    except TopologyError:
+        raise
+    except MemoryError:
+        problem = f"the graph of {name} needs more than {MAX_BYTES >> 30} GB"
+        raise TopologyError(codes.GRAPH_TOO_LARGE, problem, fix="use a smaller graph") from None
+    except Exception as error:  # networkx raises many kinds for unsuitable arguments
+        reason = f"{type(error).__name__}: {error}"
+        problem = f"the generator fails with {reason!a:.200}"
+        fix = "see its arguments in the documentation of networkx"
+        raise TopologyError(codes.IMPOSSIBLE_GRAPH, problem, fix=fix) from None
+
+
+@contextmanager
+def _limit_memory() -> Iterator[None]:
+    """Raise MemoryError within the block if the process grows by more than `MAX_BYTES`.
+
+    The arguments do not tell the size of a graph: `balanced_tree(10, 9)` has a billion nodes.
+    """
+    # Some generators import SciPy, whose BLAS reserves memory for each core when it is loaded.
+    import scipy.linalg  # noqa: F401
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_AS)
+    with suppress(ValueError):  # a lower limit is in force, or the system lacks this one
+        limit = psutil.Process().memory_info().vms + MAX_BYTES
+        resource.setrlimit(resource.RLIMIT_AS, (limit, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_AS, (soft, hard))
 
 
 def _needs_seed(name: str, arguments: Mapping[str, Any]) -> bool:
@@ -129,47 +153,3 @@ def _is_numeric(value: object) -> bool:
     if isinstance(value, list | tuple):
         return all(map(_is_numeric, value))
     return isinstance(value, int | float | None)
-
-
-@lru_cache(maxsize=64)  # a topology is built several times for each run
-def _ask_child(request: str) -> dict[str, Any]:
-    # Each thread of a numerical library would reserve memory.
-    settings = {"PYTHONHASHSEED": "0", "OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"}
-    with NamedTemporaryFile() as file:
-        child = subprocess.run(
-            [sys.executable, "-P", "-m", __name__, file.name],
-            input=request,
-            env=os.environ | settings,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        answer = file.read()
-    if child.returncode in (-signal.SIGKILL, -signal.SIGXCPU) or "MemoryError" in child.stderr:
-        problem = f"the generator needs more than {MAX_BYTES >> 30} GB or {MAX_CPU_SECONDS} s"
-        return {"code": codes.GRAPH_TOO_LARGE, "problem": problem, "fix": "use a smaller graph"}
-    if child.returncode:
-        reason = child.stderr.strip().rpartition("\n")[2]
-        problem = f"the generator fails with {reason!a:.200}"
-        fix = "see its arguments in the documentation of networkx"
-        return {"code": codes.IMPOSSIBLE_GRAPH, "problem": problem, "fix": fix}
-    reply: dict[str, Any] = json.loads(answer)
-    return reply
-
-
-def _answer_parent(name: str, arguments: Mapping[str, Any], seed: int, draws: int) -> object:
-    for kind, limit in (resource.RLIMIT_DATA, MAX_BYTES), (resource.RLIMIT_CPU, MAX_CPU_SECONDS):
-        with suppress(ValueError):  # a lower limit is in force, or the system lacks this one
-            resource.setrlimit(kind, (limit, limit))
-    try:
-        # Generators that use NumPy accept only seeds of 32 bits.
-        graph = draw_graph(
-            name, arguments, partial(derive_seed, seed, "topology", name, bits=32), draws
-        )
-    except TopologyError as error:
-        return {"code": error.code, "problem": error.problem, "fix": error.fix}
-    return {"nodes": len(graph), "edges": [*graph.edges()], "directed": graph.is_directed()}
-
-
-if __name__ == "__main__":
-    Path(sys.argv[1]).write_text(json.dumps(_answer_parent(*json.load(sys.stdin))), "utf-8")

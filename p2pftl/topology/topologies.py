@@ -35,7 +35,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import TopologyError
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.topology.conversion import convert_graph, name_twins
-from p2pftl.topology.generators import MAX_DRAWS, draw_graph, draw_untrusted_graph
+from p2pftl.topology.generators import MAX_DRAWS, draw_graph, draw_named_graph
 from p2pftl.topology.graph import (
     Graph,
     Pair,
@@ -276,9 +276,11 @@ class Generated(TopologyPolicy):
 
     def build(self, seed: int) -> Topology:
         draws = 1 if self.disconnected else MAX_DRAWS
-        drawn = draw_untrusted_graph(self.generator, self.args, seed, draws)
-        graph = nx.DiGraph(drawn) if drawn.is_directed() else nx.Graph(drawn)
-        graph.remove_edges_from(list(nx.selfloop_edges(graph)))
+        drawn = draw_named_graph(self.generator, self.args, seed, draws)
+        # Copy no attributes, because a generator's are not settings of twins or links.
+        graph: nx.Graph[int] = nx.DiGraph() if drawn.is_directed() else nx.Graph()
+        graph.add_nodes_from(range(len(drawn)))
+        graph.add_edges_from((a, b) for a, b in drawn.edges() if a != b)
         notes = []
         if dropped := drawn.number_of_edges() - graph.number_of_edges():
             notes.append(f"{codes.DUPLICATE_EDGE} self-loops and repeated edges dropped: {dropped}")

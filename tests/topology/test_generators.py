@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import resource
 from typing import Any
 
 import pytest
@@ -15,7 +16,6 @@ def test_generator_with_tuples_as_nodes_equals_its_alias() -> None:
     assert [*generated.graph().edges] == [*Grid(3, 4).build(0).graph().edges]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("own_seed", [None, 5])
 def test_random_generator_follows_scenario_seed_unless_given_one(own_seed: int | None) -> None:
     arguments = {"n": 12, "m": 2, "seed": own_seed}
@@ -26,7 +26,6 @@ def test_random_generator_follows_scenario_seed_unless_given_one(own_seed: int |
     assert (edges == policy.build(2).graph().edges) == (own_seed is not None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "arguments", "edges", "notes"),
     [
@@ -60,8 +59,8 @@ def test_unusual_generator_gives_a_simple_graph(
 def test_other_functions_and_objects_are_refused_before_any_call(
     name: str, arguments: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr("subprocess.run")
-    with pytest.raises(TopologyError, match="E205"):
+    monkeypatch.delattr("p2pftl.topology.generators.draw_graph")
+    with pytest.raises(TopologyError, match=r"E205 (?!the generator fails)"):
         Generated(name, arguments).build(0)
 
 
@@ -76,9 +75,10 @@ def test_other_functions_and_objects_are_refused_before_any_call(
         ("empty_graph", {"n": 3}, "E204"),
     ],
 )
-@pytest.mark.slow_after_first
 def test_huge_or_impossible_graph_gives_one_error(
     name: str, arguments: dict[str, Any], code: str
 ) -> None:
+    limit = resource.getrlimit(resource.RLIMIT_AS)
     with pytest.raises(TopologyError, match=code):
         Generated(name, arguments).build(0)
+    assert resource.getrlimit(resource.RLIMIT_AS) == limit
