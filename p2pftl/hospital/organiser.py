@@ -56,6 +56,7 @@ from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_yaml
 from p2pftl.scenario.source_task import SourceTask, find_source_conflicts
+from p2pftl.topology.edge_list import describe_graph
 from p2pftl.topology.graph import CLOUD
 
 PROJECTION_ENTRY = "files/public-projection.safetensors"
@@ -97,6 +98,10 @@ def create_federation(
     scenario, source, source_notes = _resolve_source(scenario, site)
     values, notes = make_live_settings(scenario)
     notes += source_notes + _remove_local_data_settings(values)
+    topology = scenario.topology.build(scenario.seed)
+    if topology.static:  # then no site calls a generator or parses a graph file
+        # The organiser's policy has already decided whether the graph may be disconnected.
+        values["topology"] = describe_graph(topology.graph()) | {"disconnected": True}
     # Plan the run as a site would, but without data. Each site checks the outline later.
     plan = build_plan_from_federation(build_site_federation(load_site_scenario(values, path)))
     outline = make_scenario_summary(plan)

@@ -284,6 +284,25 @@ def test_federate_command_rejects_settings_unsupported_in_live_mode(
     assert read_error(federate(federated_sites, **changes)).startswith(code)
 
 
+def test_known_network_needs_no_entry_in_limits(federated_sites: Path) -> None:
+    assert federate(federated_sites, model="torchvision.models:shufflenet_v2_x0_5").exit_code == 0
+    assert check(federated_sites).exit_code == 0
+
+
+def test_federation_holds_edges_and_site_calls_no_generator(
+    federated_sites: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    generated = {"use": "networkx", "generator": "path_graph", "args": {"n": 3}}
+    assert federate(federated_sites, topology=generated).exit_code == 0
+    topology = read_federation(federated_sites / "lung.federation").scenario.value["topology"]
+    assert topology["edges"] == [["ct-01", "ct-02"], ["ct-02", "ct-03"]]
+    monkeypatch.delattr("p2pftl.topology.topologies.draw_named_graph")
+    monkeypatch.delattr("p2pftl.topology.topologies.draw_graph")
+    assert check(federated_sites).exit_code == 0
+    sign_again(federated_sites, {"topology": generated})
+    assert read_error(check(federated_sites)).startswith(codes.INVALID_FEDERATION)
+
+
 def test_approved_code_file_cannot_shadow_installed_module(federated_sites: Path) -> None:
     set_limits(federated_sites, code=[hashlib.sha256(b"# harmless").hexdigest()])
     sign_again(

@@ -244,7 +244,8 @@ def check_terms(file: FederationFile, site: Site) -> None:
     """Check that federation terms use only bundled files and respect the site's limits.
 
     Raises:
-        UsageError: E641 if the terms name a local path or a sink, E644 if they exceed a limit
+        UsageError: E641 if the terms name a local path, a sink or a graph generator, E644 if they
+            exceed a limit
     """
     scenario = file.scenario.value
     limits = site.config.limits
@@ -255,6 +256,8 @@ def check_terms(file: FederationFile, site: Site) -> None:
         raise _refuse_terms(
             file, f"the federation's scenario sets {key}, which only a site may choose"
         )
+    if _look_up(scenario, "topology", "use") in ("networkx", "file"):
+        raise _refuse_terms(file, "the federation's scenario does not list the edges of its graph")
     # Every path must name a bundled file, except for the source weights, which the site supplies.
     paths = dict(find_paths(scenario))
     if file.terms.source:

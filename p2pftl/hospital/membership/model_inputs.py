@@ -32,8 +32,7 @@ from p2pftl.scenario.load import iterate_strings
 from p2pftl.scenario.parsing.validation import list_allowed_keys
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
-# The consent form shows the topology, and differential privacy holds for any public data file.
-_HARMLESS_SECTIONS = ("topology", "privacy")
+_HARMLESS_SECTIONS = ("privacy",)  # differential privacy holds for any public data file
 _PUBLISHED_FOLDER = "published"
 
 
@@ -59,7 +58,7 @@ def list_model_inputs(file: FederationFile) -> list[ModelInput]:
         for path, text in iterate_strings(file.scenario.value)
         if text in files and path[0] not in _HARMLESS_SECTIONS
     ]
-    network, arguments = _read_model(file)
+    network, arguments = read_model_call(file)
     if arguments:
         call = json.dumps([network, arguments])
         key = f"model arguments {json.dumps(arguments)}"
