@@ -181,8 +181,8 @@ def run(
     }
     if site.is_federation_file(file):
         changes = {"--set": settings, "--method": method, "--variant": variant, "--seed": seed}
-        changes |= {"--out": out, "--force": force, "--trust": trust}
-        _refuse_options(simulator_only | changes, "a federation")
+        local = {"--out": out, "--force": force, "--trust": trust}
+        _refuse_options(simulator_only | changes | local, "a federation")
         return node.run_node(file, site_folder, accept, executor.value, quiet, time_limit, stay)
     _refuse_options(
         {"--accept": accept, "--stay": stay, "--site": site_folder != site.DEFAULT_FOLDER},

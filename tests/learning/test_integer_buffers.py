@@ -56,5 +56,5 @@ def test_each_twin_saves_its_own_integer_buffers_such_as_batch_norm_counter(
         for name in names:
             torch.testing.assert_close(saved[name], expected.state_dict()[name])
     file = result.folder / f"models/{client.name}.safetensors"
-    state = p2pftl.load_model(file).model().state_dict()
+    state = p2pftl.load_model(file, trust=True).model().state_dict()
     assert [value for name, value in state.items() if name.endswith("steps")] == [expected.steps]

@@ -504,7 +504,8 @@ def test_doc_images_are_small_and_self_contained() -> None:
 
 def test_each_documented_security_guarantee_links_to_existing_tests() -> None:
     page = ROOT / "docs/security.md"
-    rows = [row for row in page.read_text().splitlines() if re.match(r"\| (?!promise|\*\*)", row)]
+    promises = page.read_text().partition("## Promises")[2]
+    rows = [row for row in promises.splitlines() if re.match(r"\| (?!promise|\*\*)", row)]
     assert len(rows) > 20
     for row in rows:
         links = re.findall(r'\((\.\./tests/\S+) "(test_\w+)"\)', row)

@@ -124,7 +124,9 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         "p2pftl.experiments.runner.run.run_scenario",
         lambda s, out, **_: calls.append((s, out)) or RunOutcome(out),
     )
-    monkeypatch.setattr("p2pftl.experiments.api.running.open", lambda folder: None)
+    monkeypatch.setattr(
+        "p2pftl.experiments.api.running.open", lambda folder: p2pftl.Run(folder, {})
+    )
     return calls
 
 

@@ -93,9 +93,13 @@ def test_ood_check_accepts_in_distribution_images_when_head_is_called_twice(
     pictures: Path, tmp_path: Path
 ) -> None:
     run = train(
-        tmp_path / "run", describe_pictures(pictures), model=f"{__name__}:TwoViews", **ALONE
+        tmp_path / "run",
+        describe_pictures(pictures),
+        model=f"{__name__}:TwoViews",
+        trust=True,
+        **ALONE,
     )
-    table = run.twin("ct-01", trust=True).predict(list_test_files(pictures))
+    table = run.twin("ct-01").predict(list_test_files(pictures))
     assert table[UNFAMILIAR].tolist() == [False] * 8
 
 

@@ -197,7 +197,7 @@ def test_deployed_model_loads_after_federation_folder_is_deleted(
     assert logged_store.offer(model, twin="ct-02")
     copy = locate_model(logged_store.store.models, TWIN, model.hash)
     shutil.rmtree(federation)
-    assert load_model(copy).self_check_difference == pytest.approx(0, abs=1e-4)
+    assert load_model(copy, trust=True).self_check_difference == pytest.approx(0, abs=1e-4)
     assert [one.name for one in logged_store.store.models.rglob("backbone-*")] == [backbone]
 
 

@@ -10,4 +10,4 @@ from tests.support.cli.app import app
 
 
 def audit(run: Path, *options: str) -> Result:
-    return CliRunner().invoke(app, ["audit", str(run), *options])
+    return CliRunner().invoke(app, ["audit", str(run), "--trust", *options])
