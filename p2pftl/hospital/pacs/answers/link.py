@@ -14,6 +14,7 @@ from pydicom.uid import ComprehensiveSRStorage, ImplicitVRLittleEndian, Segmenta
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.optional import require_extra
+from p2pftl.hospital.pacs.receiver.bounded_socket import BoundedSocket
 from p2pftl.hospital.pacs.receiver.receive import VERIFICATION
 from p2pftl.hospital.pacs.settings import DicomTls, PacsSettings, parse_dicom_address
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 CONNECT_TIMEOUT_S = 10.0
 REPLY_TIMEOUT_S = 60.0
+MAX_REPLY_BYTES = 2**20  # a reply holds a status, or a few attributes of one match
 ANSWER_CLASSES = {"SR": ComprehensiveSRStorage, "SEG": SegmentationStorage}
 
 
@@ -120,11 +122,12 @@ class PacsLink:
                 self._association = event.assoc
                 stack.callback(event.assoc.dul.socket.socket.close)
 
-        def set_timeouts(event: Any) -> None:
+        def set_limits(event: Any) -> None:
             # pynetdicom's timeouts do not interrupt a write to a PACS that has stopped reading.
             event.assoc.dul.socket.socket.settimeout(REPLY_TIMEOUT_S)
             # Without TCP_NODELAY, each request waits 40 ms between its command and its data set.
             event.assoc.dul.socket.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            event.assoc.dul.socket = BoundedSocket(event.assoc, MAX_REPLY_BYTES)
 
         def record_rejection(event: Any) -> None:
             # pynetdicom mistakes a very early rejection for a failure to connect.
@@ -148,7 +151,7 @@ class PacsLink:
             tls_args=(self._context, host) if self._context else None,
             evt_handlers=[
                 (evt.EVT_ACSE_SENT, remember),
-                (evt.EVT_CONN_OPEN, set_timeouts),
+                (evt.EVT_CONN_OPEN, set_limits),
                 (evt.EVT_PDU_RECV, record_rejection),
             ],
         )

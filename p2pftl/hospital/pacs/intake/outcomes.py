@@ -44,8 +44,8 @@ OUTCOMES = {
     "unrouted": "set aside: station, serial or caller is missing, or matches no twin",
     "ambiguous": "set aside: objects whose scanner matches two twins in site.yaml equally well",
     "withdrawn": "set aside: objects of a patient who is withdrawn",
-    "too_large": f"not kept: above {MAX_OBJECT_BYTES >> 20} MB, or timed out behind another large"
-    " object; CT images are refused (0xA700)",
+    "too_large": f"not kept: above {MAX_OBJECT_BYTES >> 20} MB, sent in PDUs that are too long, or"
+    " timed out behind another large object; CT images are refused (0xA700)",
     "backlog": "refused (0xA700): too many objects wait; the sender must try again",
     "disk_full": "refused (0xA700): the disk is almost full, or cannot be written",
     "aborted": "associations that broke off",

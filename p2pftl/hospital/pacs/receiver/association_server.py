@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import socket
 import ssl
-import struct
+import threading
 import time
 from collections.abc import Callable
 from socketserver import BaseServer
@@ -18,18 +18,14 @@ from pynetdicom.transport import ThreadedAssociationServer
 
 from p2pftl.hospital.connections import UnauthenticatedConnections
 
-ASSOCIATE_REQUEST = 0x01
-MAX_REQUEST_BYTES = 2**20  # four times the size of 128 contexts with all transfer syntaxes
-MAX_PEEKED_BYTES = 2**15  # must fit into the receive buffer of the socket
 POLL_SECONDS = 0.5
-_PDU_HEAD = struct.Struct(">BxL")  # type and length, PS3.8 table 9-11
+MAX_SERVED_CONNECTIONS = 32  # includes closed ones whose request pynetdicom is still decoding
 
 
 class HandshakeGuardServer(ThreadedAssociationServer):
     """A server that passes a connection to pynetdicom only once the client has sent data.
 
-    With TLS, the client must complete the handshake. Without TLS, it must send an association
-    request.
+    With TLS, the client must complete the handshake. Without TLS, it must send its first byte.
 
     Args:
         note_failed_handshake: called with the caller's IP address
@@ -42,6 +38,7 @@ class HandshakeGuardServer(ThreadedAssociationServer):
     ) -> None:
         self._note_failed_handshake = note_failed_handshake
         self._silent = UnauthenticatedConnections()
+        self._handover = threading.Lock()
         self._serviced_at = 0.0
         super().__init__(*arguments, **options)
 
@@ -58,11 +55,13 @@ class HandshakeGuardServer(ThreadedAssociationServer):
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
         has_spoken = _wait_for_caller(request, self.ae.acse_timeout)
-        if self._silent.release(request) and has_spoken:
-            super().process_request_thread(request, client_address)
-            return
+        with self._handover:
+            has_room = len(self.ae.active_associations) < MAX_SERVED_CONNECTIONS
+            if self._silent.release(request) and has_spoken and has_room:
+                super().process_request_thread(request, client_address)
+                return
         request.close()
-        if self.ssl_context:
+        if self.ssl_context and not has_spoken:
             self._note_failed_handshake(client_address[0])
 
     def service_actions(self) -> None:
@@ -79,27 +78,12 @@ class HandshakeGuardServer(ThreadedAssociationServer):
 
 
 def _wait_for_caller(connection: socket.socket, seconds: float | None) -> bool:
-    """Return whether the client completes the TLS handshake or, without TLS, sends a request."""
+    """Return whether the client completes the TLS handshake or, without TLS, sends data."""
     try:
         connection.settimeout(seconds)
-        if isinstance(connection, ssl.SSLSocket):
-            connection.do_handshake()
-        else:
-            kind, length = _PDU_HEAD.unpack(_peek(connection, _PDU_HEAD.size))
-            if kind != ASSOCIATE_REQUEST or length > MAX_REQUEST_BYTES:
-                return False
-            _peek(connection, min(_PDU_HEAD.size + length, MAX_PEEKED_BYTES))
-        connection.settimeout(None)
+        if not isinstance(connection, ssl.SSLSocket):
+            return bool(connection.recv(1, socket.MSG_PEEK))
+        connection.do_handshake()
     except OSError:
         return False
     return True
-
-
-def _peek(connection: socket.socket, size: int) -> bytes:
-    """Wait for the first `size` bytes of a connection and return them without consuming them."""
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
-    data = connection.recv(size, socket.MSG_PEEK)
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-    if len(data) < size:
-        raise ConnectionAbortedError
-    return data

@@ -28,6 +28,7 @@ from p2pftl.data.dicom.dicom_file import FileMeta, read_data_set
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.file_kinds import CT_IMAGE_CLASSES, DOSE_REPORT_CLASSES
 from p2pftl.hospital.connections import UnauthenticatedConnections, is_loopback
+from p2pftl.hospital.pacs.receiver.bounded_socket import BoundedSocket
 from p2pftl.hospital.pacs.receiver.storage_contexts import (
     accept_storage_classes,
     register_storage_sop_classes,
@@ -242,7 +243,7 @@ class DicomReceiver:
             self._release_large_object_slot(peer)
 
     def on_open(self, event: Any) -> None:
-        """Remember a new connection's socket, so that it can be closed later.
+        """Limit what a new connection may send, and remember its socket to close it later.
 
         The socket also counts towards the limit on unfinished connection requests.
 
@@ -250,6 +251,11 @@ class DicomReceiver:
         """
         self._sockets[id(event.assoc)] = connection = event.assoc.dul.socket.socket
         self._requesting.add(connection, event.assoc.requestor.address)
+        # pynetdicom's timeouts do not interrupt the read of a PDU that never ends.
+        connection.settimeout(IDLE_TIMEOUT_S)
+        event.assoc.dul.socket = BoundedSocket(
+            event.assoc, on_excess=lambda: self._note_refusal("too_large", event)
+        )
 
     def on_request(self, event: Any) -> None:
         """Accept the proposed storage classes, or reject the association if too many are open.
