@@ -19,7 +19,7 @@ RUN pip install --no-cache-dir --constraint /src/constraints.txt '/src[pacs,pret
     && useradd --uid 1000 node
 
 USER node
-# The site folder, the cards and the federation file lie here; Ray keeps its token in HOME.
+# The site folder, the cards and the federation file lie here.
 WORKDIR /node
 ENV HOME=/node
 # The copy of the privacy ledger: keep /node/state when you restore /node/site from a backup.

@@ -111,7 +111,7 @@ def open_hosts(
     cluster = RayCluster(None, "p2pftl", view.show_status)
     try:
         with interrupts.delay_interrupts():
-            cluster.connect()
+            cluster.connect(interrupts.raise_if_stopped)
         from p2pftl.hospital.node.ray_host import RayHost
 
         if cluster.dashboard:

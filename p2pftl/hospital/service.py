@@ -72,7 +72,7 @@ def format_systemd_unit(admission: AdmittedSite) -> str:
         site=site.config.name,
         user=users.get(owner, owner),
         command=_quote(*command).replace("$", "$$"),
-        home=_quote(f"HOME={site.folder}"),  # Ray keeps its token there
+        home=_quote(f"HOME={site.folder}"),  # the user's own home is read-only
         state=_format_state(site),
         mounts=_quote(site.folder, *data),
         folder=_quote(site.folder, *alarms),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,6 +12,7 @@ import psutil
 from psutil import Process
 
 CLOCK_TOLERANCE = 2.0  # seconds
+KILL_TIMEOUT = 8.0  # seconds after which processes that do not end are left alone
 
 
 def find_descendants(root: int | None = None) -> list[Process]:
@@ -62,6 +63,23 @@ def kill_processes(processes: Iterable[Process], patience: float = 2.0) -> None:
     while running and time.monotonic() < deadline:
         time.sleep(0.01)
         running = [process for process in running if is_process_alive(process)]
+
+
+def find_matching_processes(matches: Callable[[Process], bool]) -> list[Process]:
+    """Return the running processes of this machine that can be inspected and satisfy `matches`."""
+    found = []
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            if matches(process) and is_process_alive(process):
+                found.append(process)
+    return found
+
+
+def kill_matching_processes(matches: Callable[[Process], bool]) -> None:
+    """Kill all processes that satisfy `matches`, until there are none."""
+    deadline = time.monotonic() + KILL_TIMEOUT
+    while (found := find_matching_processes(matches)) and time.monotonic() < deadline:
+        kill_processes(found)
 
 
 def kill_process_tree(process: Process) -> None:

@@ -14,18 +14,14 @@ import select
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-
-import psutil
 
 from p2pftl.simulation import processes
 
 MARKER_VARIABLE = "P2PFTL_RUN"
 POLL_INTERVAL = 0.5  # seconds between checks that the main process is alive
-KILL_TIMEOUT = 8.0  # seconds after which the reaper gives up on processes that do not end
 
 
 class CleanupProcess:
@@ -120,7 +116,7 @@ def main() -> None:
             modules.append(words)
         else:
             modules.remove(words)
-    _kill_marked_processes(sys.argv[2])
+    processes.kill_matching_processes(lambda one: one.environ().get(MARKER_VARIABLE) == sys.argv[2])
     for folder in folders:
         processes.remove_folder(folder)
     for words in modules:
@@ -140,24 +136,6 @@ def _read_until_end(pid: int) -> bytes:
                 return received
         elif os.getppid() != pid:
             return received
-
-
-def _kill_marked_processes(marker: str) -> None:
-    """Kill all processes that have `marker` in their environment, until there are none."""
-    deadline = time.monotonic() + KILL_TIMEOUT
-    while (found := _find_marked_processes(marker)) and time.monotonic() < deadline:
-        processes.kill_processes(found)
-
-
-def _find_marked_processes(marker: str) -> list[psutil.Process]:
-    found = []
-    for process in psutil.process_iter():
-        with suppress(psutil.Error, OSError):
-            if process.environ().get(MARKER_VARIABLE) == marker and processes.is_process_alive(
-                process
-            ):
-                found.append(process)
-    return found
 
 
 if __name__ == "__main__":

@@ -80,7 +80,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         head, worker = net.add_host("head", "10.0.0.5"), net.add_host("worker")
         (made.shared / "only-head").mkdir()
         write_scenario(made.shared, SCENARIO)
-        for host in head, worker:  # each earlier `p2pftl run` without --address leaves such a file
+        for host in head, worker:  # each earlier `ray.init` leaves such a file
             (host.home / ".ray").mkdir()
             (host.home / ".ray" / "auth_token").write_text(secrets.token_hex(32))
         for command in find_commands("once"):

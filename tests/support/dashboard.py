@@ -7,6 +7,9 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from urllib.error import HTTPError
+from urllib.parse import urljoin
+from urllib.request import Request, urlopen
 
 from playwright.sync_api import Page, sync_playwright
 
@@ -23,9 +26,20 @@ def read_login(line: str) -> tuple[str, str]:
     return found[1], subprocess.check_output(found[2], shell=True, text=True).strip()
 
 
+def request_jobs(url: str, token: str = "") -> int:
+    """Return the HTTP status with which the jobs API of a dashboard answers this token."""
+    headers = {"Authorization": f"Bearer {token}"} if token else {}
+    try:
+        with urlopen(Request(urljoin(url, "/api/jobs/"), headers=headers)) as reply:
+            return int(reply.status)
+    except HTTPError as refusal:
+        with refusal:
+            return refusal.code
+
+
 @contextmanager
 def open_actors_page(line: str) -> Iterator[Page]:
-    """Log in, and go to the table of actors."""
+    """Open the link, which leads to the table of actors, and log in."""
     url, token = read_login(line)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=BROWSER)
@@ -36,7 +50,6 @@ def open_actors_page(line: str) -> Iterator[Page]:
         dialog.locator("input").fill(token)
         with page.expect_event("load"):  # it reloads after the login
             dialog.get_by_role("button", name="Submit").click()
-        page.get_by_role("link", name="Actors", exact=True).click()
         yield page
         browser.close()
 

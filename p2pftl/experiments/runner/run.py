@@ -284,7 +284,12 @@ class _StageRunner:
         with _prepare_data(federation) as prepared:
             with self.interrupts.delay_interrupts():
                 executor, self.cores, self.gpu_memory = _start_executor(
-                    self.executor_name, self.address, federation, view, self.executor
+                    self.executor_name,
+                    self.address,
+                    federation,
+                    view,
+                    self.executor,
+                    self.interrupts,
                 )
                 self.executor = InterruptibleExecutor(executor, self.interrupts.allow_interrupts)
             with self.interrupts.allow_interrupts():
@@ -422,6 +427,7 @@ def _start_executor(
     federation: Federation,
     view: RunDisplay,
     previous: InterruptibleExecutor | None,
+    interrupts: InterruptHandler,
 ) -> tuple[Executor, int, tuple[int, ...]]:
     """Start the local or Ray executor, and return it with its cores and its GPUs' free bytes.
 
@@ -448,7 +454,11 @@ def _start_executor(
         if executor is not None:
             executor.stop()
         executor = RayExecutor(
-            run=federation.settings.run, address=address, notice=view.show_status, device=device
+            run=federation.settings.run,
+            address=address,
+            notice=view.show_status,
+            device=device,
+            raise_if_stopped=interrupts.raise_if_stopped,
         )
     gpu_memory = executor.cluster.gpu_memory
     packing = federation.assign_worker_processes(executor.cores, gpu_memory)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import threading
 import time
@@ -130,32 +129,27 @@ class InterruptHandler:
         """Block stop signals while Ray starts, then handle any that arrived.
 
         Ray installs signal handlers of its own, in Python and in C++; a signal during its start
-        would be lost, or abort the process at its end. Child processes unblock the signals, because
-        they are ended by SIGTERM, and leave the process group of the terminal, so that Ctrl-C
-        reaches only this process.
+        would be lost, or abort the process at its end. Code that waits within the block calls
+        `raise_if_stopped`.
 
         Raises:
             KeyboardInterrupt: a signal came meanwhile
         """
-        blocked = [True]  # emptied to disable the hook, which cannot be removed
-
-        def detach_child() -> None:
-            if blocked:
-                os.setpgid(0, 0)
-                signal.pthread_sigmask(signal.SIG_UNBLOCK, HANDLED_SIGNALS)
-
-        os.register_at_fork(after_in_child=detach_child)
         try:
             with block_signals():
                 try:
                     yield
                 finally:
-                    blocked.clear()
                     self.install()
             self._raise_pending()
         except KeyboardInterrupt:
             self._cleaning_up = True
             raise
+
+    def raise_if_stopped(self) -> None:
+        """Raise KeyboardInterrupt if a stop signal has come, even one that is still blocked."""
+        if self.stop_requested or signal.sigpending() & self._previous_handlers.keys():
+            raise KeyboardInterrupt
 
     def run_cleanup(self, clean_up: Callable[[], None]) -> None:
         """Run a cleanup function, and run it once more if a signal interrupts it.

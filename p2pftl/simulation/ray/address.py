@@ -12,7 +12,7 @@ from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.simulation.ray.environment import TOKEN_FILE
+from p2pftl.simulation.ray.environment import TOKEN_FILE, keep_first_token
 
 CONNECT_TIMEOUT = 2.0
 USE_LOCAL_HINT = "use --executor local"
@@ -20,7 +20,6 @@ _ADDRESS_PATTERN = re.compile(
     r"(?P<client>ray://)?(?:\[(?P<six>[0-9a-fA-F:.]+)\]|(?P<host>[^\s:/\[\]]+)):(?P<port>\d{1,5})"
 )
 _CHECK_ALIVE_METHOD = "/ray.rpc.NodeInfoGcsService/CheckAlive"
-_USERS_AUTH_MODE = os.environ.get("RAY_AUTH_MODE")
 
 ProbeAnswer = Literal["ray", "token", "other"]
 
@@ -36,12 +35,10 @@ def check_address(address: str | None) -> None:
             needs no check
 
     Raises:
-        UsageError: E604 if no cluster responds, E606 if the token is missing or wrong
+        UsageError: E604 if no cluster responds, E606 if the token is missing or wrong, or this
+            process has used another one
     """
     if address in (None, "local"):
-        # An earlier cluster without a token must not disable authentication for a private one.
-        if os.environ.get("RAY_AUTH_MODE") == "disabled" != _USERS_AUTH_MODE:
-            del os.environ["RAY_AUTH_MODE"]
         return
     place = _find_local_cluster() if address == "auto" else address
     if place is None:
@@ -76,11 +73,8 @@ def check_address(address: str | None) -> None:
             f"the server at {place} is not Ray",
             fix=f"{hint}, or {USE_LOCAL_HINT}",
         )
-    if answer == "ray":
-        os.environ["RAY_AUTH_MODE"] = "disabled"
-        return
-    token = _read_auth_token()
-    if not token or _probe_cluster(host, port, token) != "ray":
+    token = _read_auth_token() if answer == "token" else ""
+    if answer == "token" and _probe_cluster(host, port, token) != "ray":
         reason = "the configured token was rejected" if token else "no token is configured"
         problem = f"the Ray cluster at {place} requires a token, but {reason}"
         raise UsageError(
@@ -91,7 +85,14 @@ def check_address(address: str | None) -> None:
                 " shows it)"
             ),
         )
-    os.environ["RAY_AUTH_MODE"] = "token"
+    if keep_first_token(token) != token:
+        raise UsageError(
+            codes.RAY_TOKEN_REQUIRED,
+            f"the Ray cluster at {place} does not use the token of an earlier run of this process,"
+            " and Ray cannot change tokens",
+            fix="restart Python, or the kernel of the notebook",
+        )
+    os.environ["RAY_AUTH_MODE"] = "token" if token else "disabled"
 
 
 def _check_port(place: str, host: str, port: int, hint: str) -> None:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import math
 import os
+import subprocess
+import sys
+import time
 from collections.abc import Callable, Iterator
-from functools import cached_property, partial
+from functools import cached_property
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
@@ -22,19 +26,18 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.resources import count_usable_cores, measure_gpu_memory
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.simulation import processes
+from p2pftl.simulation.ray import head
 from p2pftl.simulation.ray.environment import (
     LOOPBACK_ONLY,
     NO_SPARE_WORKERS,
     RAY_ENVIRONMENT,
-    TOKEN_FILE,
     create_private_folder,
-    ensure_ray_auth_token,
     find_token_command,
     set_environment,
+    write_token_file,
 )
 from p2pftl.simulation.ray.forking.control import NO_FORKS, ForkServer, take_fork_server
 from p2pftl.simulation.ray.placement import Machine
-from p2pftl.simulation.reaper import start_cleanup_process
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +47,10 @@ START_ATTEMPTS = 5
 AGENT_TIMEOUT_MESSAGE = b"Timed out waiting for file"  # in the raylet's log
 MAX_CAUSE_LENGTH = 200  # characters
 GPU_ANSWER_TIMEOUT = 120.0  # seconds
-DASHBOARD_COMMAND = "/ray/dashboard/dashboard.py"  # part of its command line
+START_POLL_INTERVAL = 0.1  # seconds
+ADDRESS_FILE = "ray/ray_current_cluster"  # below RAY_TMPDIR; `ray.init` connects to this address
+HEAD_LOG = "head.log"
+QUIET = {"log_to_driver": False, "logging_level": "ERROR", "configure_logging": False}
 # Folders of all clusters that this process has started. Ray writes its log into the first one, and
 # creates it again when a later cluster ends.
 _used_folders: list[Path] = []
@@ -66,7 +72,7 @@ class RayCluster:
         address: address of an existing cluster; None starts a private one on this machine
         namespace: Ray's namespace for the names of the actors
         notice: shows a line of progress
-        dashboard: URL of Ray's dashboard and how to log in, "" if there is none
+        dashboard: URL of the dashboard's page of actors and how to log in, "" if there is none
         fork_server: forks the actors of a private cluster; None if they start as new processes
     """
 
@@ -79,14 +85,15 @@ class RayCluster:
         self.folder: Path | None = None
         self.dashboard = ""
         self.fork_server: ForkServer | None = None
-        start_cleanup_process()  # first, so that it is not listed and killed as part of the cluster
-        self._other_processes = processes.find_descendants()
-        self._processes: list[psutil.Process] = []
+        self._head: subprocess.Popen[bytes] | None = None
         self._stopping = False
         self._ray_log_level = logging.getLogger("ray").level
 
-    def connect(self) -> None:
+    def connect(self, raise_if_stopped: Callable[[], None] = lambda: None) -> None:
         """Start a cluster or connect to one; this takes seconds.
+
+        Args:
+            raise_if_stopped: called while a private cluster starts; its exception ends the start
 
         Raises:
             UsageError: E604 if there is no cluster at the address, or Ray does not start
@@ -94,18 +101,12 @@ class RayCluster:
         for key, value in RAY_ENVIRONMENT.items():
             os.environ.setdefault(key, value)
         logging.getLogger("ray").setLevel(logging.ERROR)
-        options: dict[str, object] = {
-            "namespace": self.namespace,
-            "log_to_driver": False,
-            "logging_level": "ERROR",
-            "configure_logging": False,
-        }
         with self._stop_on_error():
             if self.address is None:
-                self.dashboard = self._start(options)
+                self._start(raise_if_stopped)
             else:
                 logger.info("on an existing cluster, %s", NO_FORKS)
-                self.dashboard = _init_ray(address=self.address, **options)
+                self._attach(address=self.address)
 
     @contextlib.contextmanager
     def _stop_on_error(self) -> Iterator[None]:
@@ -169,80 +170,101 @@ class RayCluster:
         self._stopping = True
         try:
             if not by_force:
-                # the dashboard would restart processes that ray.shutdown ends
-                for process in processes.find_processes_by_command(DASHBOARD_COMMAND):
-                    processes.kill_process_tree(process)
-                self._note_processes()
                 ray.shutdown()
         finally:
-            self._note_processes()
             if self.fork_server:
                 self.fork_server.stop()
-            processes.kill_processes(self._processes)
+            self._kill_head()
             for folder in _used_folders:
                 processes.remove_folder(folder)
             logging.getLogger("ray").setLevel(self._ray_log_level)
 
-    def _start(self, options: dict[str, object]) -> str:
-        """Start a private cluster, and return its dashboard URL with a login hint."""
+    def _attach(self, **options: Any) -> None:
+        """Connect this process to a running cluster."""
+        address = ray.init(namespace=self.namespace, **QUIET, **options).dashboard_url
+        # Not the token itself: terminal output ends up in logs of batch jobs and in bug reports.
+        login = f" (login token: {command})" if (command := find_token_command()) else ""
+        self.dashboard = f"http://{address}/#/actors{login}" if address else ""
+
+    def _start(self, raise_if_stopped: Callable[[], None]) -> None:
+        """Start a private cluster in up to START_ATTEMPTS attempts, and connect to it."""
         _check_loopback()
-        self.folder = create_private_folder()
-        _used_folders.append(self.folder)
-        variables = LOOPBACK_ONLY | ensure_ray_auth_token(self.folder)
+        self.folder = folder = create_private_folder()
+        _used_folders.append(folder)
+        variables = write_token_file(folder) | LOOPBACK_ONLY
+        variables |= {"TMPDIR": str(folder), "RAY_TMPDIR": str(folder), "RAY_ADDRESS": None}
+        runtime_env = None
         self.fork_server = take_fork_server()
         if self.fork_server:
             logger.info("the actors are forked from one process")
-            options = options | {"runtime_env": {"py_executable": self.fork_server.command}}
+            runtime_env = {"py_executable": self.fork_server.command}
             variables |= NO_SPARE_WORKERS
-        with set_environment(TMPDIR=str(self.folder), RAY_TMPDIR=str(self.folder), **variables):
-            dashboard = self._start_with_retries(options)
-        # Ray leaves its token readable for everybody
-        with contextlib.suppress(OSError, RuntimeError):
-            Path(TOKEN_FILE).expanduser().chmod(0o600)
-        return dashboard
-
-    def _start_with_retries(self, options: dict[str, object]) -> str:
-        """Start Ray's processes, up to START_ATTEMPTS times, and return the dashboard's URL."""
-        start = partial(
-            _init_ray,
-            address="local",
-            include_dashboard=True,
-            num_cpus=count_usable_cores(),
-            object_store_memory=_choose_object_store_size(),
-            **options,
-        )
-        for attempt in range(2, START_ATTEMPTS + 1):
+        for attempt in range(1, START_ATTEMPTS + 1):
             try:
-                return start()
+                with set_environment(**variables):
+                    self._start_head(folder, raise_if_stopped)
+                    # Given an address instead of ADDRESS_FILE, Ray would not use the token.
+                    self._attach(runtime_env=runtime_env)
+                return
             except Exception as error:
+                raise_if_stopped()
+                if attempt == START_ATTEMPTS:
+                    raise
                 cause = self._describe_start_failure(error)
-                logger.warning("starting Ray failed: %s", cause)
-                self.notice(f"starting Ray, attempt {attempt} of {START_ATTEMPTS}: {cause}")
-            # Other children of this process, such as those that prepare the data, must live on.
-            for process in processes.find_processes_by_command(str(self.folder)):
-                processes.kill_process_tree(process)
+            logger.warning("starting Ray failed: %s", cause)
+            self.notice(f"starting Ray, attempt {attempt + 1} of {START_ATTEMPTS}: {cause}")
             ray.shutdown()
-        return start()
+            self._kill_head()
+
+    def _start_head(self, folder: Path, raise_if_stopped: Callable[[], None]) -> None:
+        """Run `head.py`, and wait until its cluster is ready.
+
+        Raises:
+            ChildProcessError: if the head or a vital process ends meanwhile
+        """
+        options = QUIET | {
+            "address": "local",
+            "include_dashboard": True,
+            "num_cpus": count_usable_cores(),
+            "object_store_memory": _choose_object_store_size(),
+        }
+        address_file = folder / ADDRESS_FILE
+        address_file.unlink(missing_ok=True)
+        with (folder / HEAD_LOG).open("wb") as log:
+            self._head = subprocess.Popen(
+                [sys.executable, "-P", head.__file__, address_file, json.dumps(options)],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=log,
+                start_new_session=True,
+            )
+        while not address_file.exists():
+            raise_if_stopped()
+            if (code := self._head.poll()) is not None:
+                lines = (folder / HEAD_LOG).read_text(errors="replace").splitlines()
+                raise ChildProcessError(lines[-1] if lines and code > 0 else "it was killed")
+            for child in psutil.Process(self._head.pid).children():  # Ray would wait for minutes
+                with contextlib.suppress(psutil.Error):
+                    if child.name() in head.VITAL_PROCESSES and child.status() == "zombie":
+                        raise ChildProcessError(f"its process {child.name()} died")
+            time.sleep(START_POLL_INTERVAL)
+
+    def _kill_head(self) -> None:
+        """Kill all processes of a private cluster, including those whose parent has died."""
+        if process := self._head:
+            with process:  # closes the pipe, and collects the exit code
+                processes.kill_matching_processes(lambda one: os.getsid(one.pid) == process.pid)
+            self._head = None
 
     def _describe_start_failure(self, error: Exception) -> str:
         """Name the cause of a failed start. Ray has seen no data yet, so its message is safe."""
-        message = " ".join(str(error).split())[:MAX_CAUSE_LENGTH]
-        cause = f"{type(error).__name__}: {message}"
+        cause = " ".join(str(error).split())[:MAX_CAUSE_LENGTH] or type(error).__name__
         logs = self.folder.glob("ray/session_latest/logs/raylet.*") if self.folder else ()
         with contextlib.suppress(OSError):
             if any(AGENT_TIMEOUT_MESSAGE in log.read_bytes() for log in logs):
                 cause = "its agent missed Ray's limit of 15 s"
         cores = format_count(count_usable_cores(), "core")
         return f"{cause} (load {os.getloadavg()[0]:.0f} on {cores})"
-
-    def _note_processes(self) -> None:
-        """Record a private cluster's processes, since some linger after Ray shuts down."""
-        if self.folder is not None:
-            self._processes += [
-                process
-                for process in processes.find_descendants()
-                if process not in self._other_processes
-            ]
 
 
 def _measure_remote_gpus(machine: Machine) -> tuple[int, ...]:
@@ -271,14 +293,6 @@ def _check_loopback() -> None:
             " network",
             fix=f"set {name}={value} before importing ray, or use the local executor",
         )
-
-
-def _init_ray(**options: Any) -> str:
-    """Call `ray.init`, and return the dashboard URL with a login hint ("" if none)."""
-    address = ray.init(**options).dashboard_url
-    # Not the token itself: terminal output ends up in logs of batch jobs and in bug reports.
-    login = f" (login token: {command})" if (command := find_token_command()) else ""
-    return f"http://{address}{login}" if address else ""
 
 
 def _parse_machine(node: dict[str, Any]) -> Machine:

@@ -6,8 +6,8 @@ import os
 import secrets
 import shlex
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 
 from p2pftl.core import codes
@@ -15,8 +15,8 @@ from p2pftl.core.errors import UsageError, describe_os_error
 from p2pftl.simulation.reaper import start_cleanup_process
 
 MAX_TEMPORARY_PATH = 24  # characters; Ray's socket paths below this folder have a length limit
-TOKEN_FILE = "~/.ray/auth_token"
-_PROCESS_TOKEN = secrets.token_hex(32)  # Ray keeps the first token for all clusters of a process
+TOKEN_FILE = "~/.ray/auth_token"  # Ray's default, which only a cluster of the user's own needs
+_kept_tokens: list[str] = []  # at most one, see `keep_first_token`
 
 RAY_ENVIRONMENT = {
     "RAY_USAGE_STATS_ENABLED": "0",
@@ -28,6 +28,8 @@ RAY_ENVIRONMENT = {
     "RAY_agent_register_timeout_ms": "300000",
     "RAY_gcs_server_port_wait_time_s": "120",
     "RAY_DASHBOARD_STARTUP_TIMEOUT_S": "300",
+    # Ray's agents would otherwise print the log of a dead raylet before `head.py` has ended them.
+    "RAY_enable_pipe_based_agent_to_parent_health_check": "0",
     # Huge pages, requested at process start, make a training step 10 % faster.
     "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
@@ -38,18 +40,22 @@ LOOPBACK_ONLY = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
 
 
 @contextmanager
-def set_environment(**changes: str) -> Iterator[None]:
-    """Set environment variables temporarily, for processes started in the `with` block."""
+def set_environment(**changes: str | None) -> Iterator[None]:
+    """Set environment variables within the `with` block. None removes a variable."""
     before = {key: os.environ.get(key) for key in changes}
-    os.environ.update(changes)
+    _update_environment(changes)
     try:
         yield
     finally:
-        for key, value in before.items():
-            if value is None:
-                del os.environ[key]
-            else:
-                os.environ[key] = value
+        _update_environment(before)
+
+
+def _update_environment(changes: Mapping[str, str | None]) -> None:
+    for key, value in changes.items():
+        if value is None:
+            os.environ.pop(key, None)
+        else:
+            os.environ[key] = value
 
 
 def import_ray_for_loopback() -> None:
@@ -84,22 +90,27 @@ def create_private_folder() -> Path:
     return Path(folder)
 
 
-def ensure_ray_auth_token(folder: Path) -> dict[str, str]:
-    """Write an auth token into `folder` if none is set and ~/.ray is not writable.
+def keep_first_token(token: str) -> str:
+    """Return the first token that this process has used with Ray, counting `token` ("" for none).
+
+    Ray reads a token once in each process, and has no public way to replace or forget it.
+    """
+    if token and not _kept_tokens:
+        _kept_tokens.append(token)
+    return _kept_tokens[0] if _kept_tokens else ""
+
+
+def write_token_file(folder: Path) -> dict[str, str | None]:
+    """Write a random token for a private cluster into `folder`, readable by its owner only.
 
     Returns:
-        The environment variables that make Ray use it; none if it is not needed.
+        The changes to the environment that make Ray demand this token and ignore the user's own.
     """
-    if os.environ.get("RAY_AUTH_TOKEN") or os.environ.get("RAY_AUTH_TOKEN_PATH"):
-        return {}
-    with suppress(OSError, RuntimeError):  # RuntimeError: this user has no home folder
-        home = Path(TOKEN_FILE).expanduser().parent
-        home.mkdir(parents=True, exist_ok=True)
-        if os.access(home, os.W_OK):
-            return {}
     file = folder / "auth_token"
-    file.write_text(_PROCESS_TOKEN)
-    return {"RAY_AUTH_TOKEN_PATH": str(file)}
+    file.touch(0o600)
+    file.write_text(keep_first_token(secrets.token_hex(32)))
+    # Ray switches to the mode "token" after its import only if no mode is set.
+    return {"RAY_AUTH_TOKEN_PATH": str(file), "RAY_AUTH_TOKEN": None, "RAY_AUTH_MODE": None}
 
 
 def find_token_command() -> str:

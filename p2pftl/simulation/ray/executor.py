@@ -68,6 +68,7 @@ class RayExecutor:
         run: identifier of the run, Ray's namespace for the names of the actors
         address: address of a Ray cluster; None starts one on this machine
         device: whether the actors use the GPUs of the cluster
+        raise_if_stopped: see `RayCluster.connect`
 
     Raises:
         UsageError: E604 if the cluster cannot be reached
@@ -80,6 +81,7 @@ class RayExecutor:
         address: str | None = None,
         notice: Callable[[str], None] = lambda text: None,
         device: DeviceChoice = "auto",
+        raise_if_stopped: Callable[[], None] = lambda: None,
     ) -> None:
         self.cluster = RayCluster(address, run, notice)
         self.notice = notice
@@ -99,7 +101,7 @@ class RayExecutor:
         # dead participant -> actor in which to restart it, None if none could be started
         self._replacements: dict[str, int | None] = {}
         self._unfinished: set[str] = set()  # twins with rounds to do
-        self.cluster.connect()
+        self.cluster.connect(raise_if_stopped)
         self._watchdog = ActorWatchdog(self._actors)
 
     @property

@@ -5,13 +5,11 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import p2pftl
 from p2pftl.core.utils import resources
-from p2pftl.simulation.ray import cluster as ray_cluster
 
 
 @pytest.fixture
@@ -67,16 +65,6 @@ def test_core_count_respects_cgroup_v1_quota(groups: Path) -> None:
 
 def test_core_count_falls_back_to_affinity_without_cgroups(groups: Path) -> None:
     assert resources.count_usable_cores() == 64
-
-
-def test_local_ray_cluster_starts_with_usable_core_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    given: dict[str, Any] = {}
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {3})
-    monkeypatch.setattr(ray_cluster, "_init_ray", lambda **options: given.update(options) or "")
-    cluster = ray_cluster.RayCluster(None, "cores")
-    cluster.connect()
-    cluster.stop()
-    assert given["num_cpus"] == 1
 
 
 def test_only_resources_module_queries_cpu_count() -> None:

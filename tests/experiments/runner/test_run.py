@@ -292,7 +292,9 @@ def test_local_baseline_reuses_ray_actors(on_ray: CliResult) -> None:
 @pytest.mark.slow
 @pytest.mark.ray
 def test_ray_dashboard_url_is_printed_with_login_hint(on_ray: CliResult) -> None:
-    assert re.search(r"^dashboard http://127\.0\.0\.1:\d+ \(login token: .+\)$", on_ray.out, re.M)
+    assert re.search(
+        r"^dashboard http://127\.0\.0\.1:\d+/#/actors \(login token: .+\)$", on_ray.out, re.M
+    )
 
 
 @pytest.mark.ray

@@ -278,29 +278,30 @@ def test_sigint_aborts_interruptible_wait_immediately() -> None:
 
 
 ALONE = """
-import os, signal, subprocess, sys
+import os, signal
 from p2pftl.experiments.runner.signals import InterruptHandler
 
-ended = []
+signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as nohup does
 with InterruptHandler() as interrupts:
     try:
         with interrupts.delay_interrupts():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)  # as Ray does
-            os.kill(os.getpid(), signal.SIGTERM)
-            code = "import os, signal; os.kill(os.getpid(), signal.SIGTERM); print('deaf')"
-            child = [sys.executable, "-c", code]
-            ended.append(subprocess.run(child, capture_output=True, preexec_fn=lambda: None))
+            for number in (signal.SIGHUP, signal.SIGTERM):
+                os.kill(os.getpid(), number)
+                print("sent")
+                interrupts.raise_if_stopped()
+            print("missed")
     except KeyboardInterrupt:
-        print(*interrupts.received_signals, ended[0].returncode, ended[0].stdout)
+        print(*interrupts.received_signals)
 """
 
 
-def test_delay_interrupts_defers_signals_in_parent_but_not_in_child_process() -> None:
+def test_delay_interrupts_defers_signals_until_they_are_asked_for() -> None:
     """In a process of its own: threads that other tests have left here would take the signal."""
     done = subprocess.run(
         [sys.executable, "-c", ALONE], capture_output=True, text=True, check=False
     )
-    assert (done.stdout.split(), done.returncode) == (["15", "-15", "b''"], 0), done.stderr
+    assert (done.stdout.split(), done.returncode) == (["sent", "sent", "15"], 0), done.stderr
 
 
 def test_cleanup_ignores_sigint_within_grace_period_and_restarts_after_it(

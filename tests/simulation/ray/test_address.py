@@ -1,15 +1,26 @@
-"""Test what the check of an address leaves in the environment."""
+"""Test the check of an address against the token that Ray keeps in a process."""
 
-import os
+import socket
+from pathlib import Path
 
 import pytest
 
-from p2pftl.simulation.ray.address import check_address
+from p2pftl.core.errors import UsageError
+from p2pftl.simulation.ray import address, environment
 
 
-def test_private_ray_cluster_does_not_inherit_disabled_authentication(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("needed", ["of the cluster", ""])
+def test_cluster_with_another_token_than_an_earlier_run_of_the_process_is_refused(
+    needed: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("RAY_AUTH_MODE", "disabled")  # as after a cluster without a token
-    check_address(None)
-    assert "RAY_AUTH_MODE" not in os.environ
+    def probe(host: str, port: int, token: str) -> str:
+        return "ray" if token == needed else "token"
+
+    monkeypatch.setattr(environment, "_kept_tokens", [])
+    environment.write_token_file(tmp_path)
+    monkeypatch.setenv("RAY_AUTH_TOKEN", "of the cluster")
+    monkeypatch.setattr(address, "_probe_cluster", probe)
+    with socket.create_server(("127.0.0.1", 0)) as server, pytest.raises(UsageError) as refusal:
+        address.check_address(f"127.0.0.1:{server.getsockname()[1]}")
+    assert refusal.value.code == "E606"
+    assert "restart" in refusal.value.fix

@@ -1,4 +1,4 @@
-"""Test Ray's temporary folder and token on machines with unusual folders."""
+"""Test Ray's temporary folder on machines with unusual folders."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from p2pftl.core.errors import UsageError
 from p2pftl.simulation.processes import remove_folder
-from p2pftl.simulation.ray.environment import create_private_folder, ensure_ray_auth_token
+from p2pftl.simulation.ray.environment import create_private_folder
 from tests.support.runs import FAULTY_SCENARIO, run_in_new_process, write_scenario
 
 
@@ -30,16 +30,6 @@ def test_unwritable_ray_temp_folder_raises_usage_error(
     monkeypatch.setattr(tempfile, "tempdir", "/proc/none")
     with pytest.raises(UsageError, match=r"E605 .*TMPDIR"):
         create_private_folder()
-
-
-def test_ray_auth_token_is_generated_only_when_home_is_unwritable(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delenv("RAY_AUTH_TOKEN", raising=False)
-    monkeypatch.setenv("HOME", str(tmp_path))
-    assert ensure_ray_auth_token(tmp_path) == {}
-    monkeypatch.setenv("HOME", "/proc/none")
-    assert len(Path(ensure_ray_auth_token(tmp_path)["RAY_AUTH_TOKEN_PATH"]).read_text()) == 64
 
 
 @pytest.mark.slow

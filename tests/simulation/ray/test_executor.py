@@ -17,8 +17,6 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
-from urllib.request import Request, urlopen
 
 import numpy as np
 import psutil
@@ -37,6 +35,7 @@ from p2pftl.learning.privacy.gaussian import add_noise
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from p2pftl.simulation import processes
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.ray import watchdog
 from p2pftl.simulation.ray.executor import RayExecutor
@@ -49,7 +48,7 @@ from p2pftl.twin.secure_aggregation.masking import Roster, mask_values
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.settings import ProtocolSettings
 from tests.support.actors import killer, needs_forks
-from tests.support.dashboard import BROWSER, open_actor, open_actors_page, read_login
+from tests.support.dashboard import BROWSER, open_actor, open_actors_page, read_login, request_jobs
 from tests.support.runs import keep_fast
 from tests.support.toys import (
     Large,
@@ -138,13 +137,19 @@ def test_private_ray_cluster_listens_on_loopback_only(executor: RayExecutor) -> 
 def test_ray_dashboard_requires_auth_token(executor: RayExecutor) -> None:
     url, token = read_login(executor.cluster.dashboard)
     assert token not in executor.cluster.dashboard
-    with pytest.raises(HTTPError) as refusal:
-        urlopen(f"{url}/logical/actors")
-    refusal.value.close()
-    assert refusal.value.code == 401
-    request = Request(f"{url}/logical/actors", headers={"Authorization": f"Bearer {token}"})
-    with urlopen(request) as page:
-        assert page.status == 200
+    assert [request_jobs(url, given) for given in ("", "0" * 64, token)] == [401, 403, 200]
+
+
+def test_ray_token_is_in_no_command_line_log_or_file_that_others_can_read(
+    executor: RayExecutor,
+) -> None:
+    _, token = read_login(executor.cluster.dashboard)
+    call_in_each_actor(executor, os.getpid)
+    assert processes.find_matching_processes(lambda one: token in " ".join(one.cmdline())) == []
+    folder = executor.cluster.folder
+    files = [file for file in folder.rglob("*") if file.is_file()]
+    (holder,) = [file for file in files if token.encode() in file.read_bytes()]
+    assert [path.stat().st_mode & 0o777 for path in (folder, holder)] == [0o700, 0o600]
 
 
 def call_in_each_actor(executor: RayExecutor, function: Callable[[], Any]) -> list[Any]:

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import os
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
-import ray
 
 from p2pftl.core import events
 from p2pftl.core.errors import UsageError
@@ -17,8 +15,11 @@ from p2pftl.core.utils.resources import measure_gpu_memory
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.process_packing import assign_participants_to_processes
+from p2pftl.simulation import processes
+from p2pftl.simulation.ray import head
 from p2pftl.simulation.ray.cluster import START_ATTEMPTS, RayCluster
 from p2pftl.simulation.ray.executor import RayExecutor
+from p2pftl.simulation.reaper import start_cleanup_process
 from p2pftl.topology.topologies import Ring
 from tests.support.actors import killer, needs_forks
 from tests.support.toys import conduct, toy
@@ -72,9 +73,11 @@ def test_sixteen_twins_on_a_small_logical_gpu_get_two_actors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pretend_gpus(tmp_path, monkeypatch, 4000)
-    monkeypatch.setattr(ray, "init", partial(ray.init, num_gpus=1))
+    monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 1}')
+    monkeypatch.setattr("p2pftl.simulation.ray.cluster.count_usable_cores", lambda: 3)
     executor = RayExecutor(run="gpus")
     try:
+        assert executor.cores == 3
         sizes = executor.cluster.gpu_memory
         assert sizes == RayCluster("an existing cluster", "gpus").gpu_memory == (4000 << 20,)
         scenario = load_scenario(QUICKSTART, ["topology.twins=16"])
@@ -87,22 +90,44 @@ def test_sixteen_twins_on_a_small_logical_gpu_get_two_actors(
         executor.stop()
 
 
-@pytest.mark.ray
-def test_failing_start_is_repeated_and_the_error_names_its_cause(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def fail(**_: object) -> None:
-        logs = Path(os.environ["RAY_TMPDIR"], "ray", "session_latest", "logs")
-        logs.mkdir(parents=True, exist_ok=True)
-        (logs / "raylet.err").write_text("Check failed: Timed out waiting for file agent_port")
-        raise Exception("The current node timed out during startup.")
+FAILING_HEAD = """
+import os, pathlib, subprocess, sys
 
-    monkeypatch.setattr(ray, "init", fail)
+logs = pathlib.Path(os.environ["RAY_TMPDIR"], "ray", "session_latest", "logs")
+logs.mkdir(parents=True, exist_ok=True)
+(logs / "raylet.err").write_text({log!r})
+orphan = subprocess.Popen(["sleep", "9000"], process_group=0)
+with open({orphans!r}, "a") as file:
+    print(orphan.pid, file=file)
+sys.exit("the node timed out")
+"""
+
+
+@pytest.mark.parametrize(
+    ("log", "cause"),
+    [("Check failed: Timed out waiting for file agent_port", "agent.*15 s"), ("", "timed out")],
+)
+def test_failing_start_is_repeated_names_its_cause_and_leaves_no_process_or_open_file(
+    log: str, cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = tmp_path / "head.py"
+    script.write_text(FAILING_HEAD.format(log=log, orphans=str(tmp_path / "orphans")))
+    monkeypatch.setattr(head, "__file__", str(script))
+    monkeypatch.setattr("p2pftl.simulation.ray.environment._kept_tokens", [])  # Ray reads none
+    start_cleanup_process()
+    own = psutil.Process()
+    children = set(own.children())
+    files = set(own.open_files())
     notices: list[str] = []
     cluster = RayCluster(None, "failing", notices.append)
-    with pytest.raises(UsageError, match=r"E604.*agent.*15 s"):
+    with pytest.raises(UsageError, match=f"E604.*{cause}"):
         cluster.connect()
     assert len(notices) == START_ATTEMPTS - 1
+    orphans = {int(pid) for pid in (tmp_path / "orphans").read_text().split()}
+    assert len(orphans) == START_ATTEMPTS
+    assert processes.find_matching_processes(lambda one: one.pid in orphans) == []
+    assert set(own.children()) <= children
+    assert {file.path for file in own.open_files()} <= {file.path for file in files}
     assert not cluster.folder.exists()
 
 
