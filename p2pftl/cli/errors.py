@@ -81,7 +81,8 @@ class ErrorHandlingGroup(TyperGroup):
             flush_stdout()
         except P2pftlError as error:
             _print_error(str(error))
-            raise typer.Exit(2) from None
+            # After exit code 2, systemd leaves a node to its operator instead of restarting it.
+            raise typer.Exit(1 if error.code == codes.RAY_DIED else 2) from None
         except KeyboardInterrupt:
             _print_error("interrupted")
             raise typer.Exit(130) from None

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -60,10 +61,12 @@ class ParticipantHosts:
     Attributes:
         by_name: the host of each participant
         dashboard: URL of the Ray dashboard, or "" if there is none
+        check_alive: raises E624 if Ray has died
     """
 
     by_name: dict[str, HostHandle]
     dashboard: str = ""
+    check_alive: Callable[[], None] = lambda: None
 
     def make_torch_runner(self, files: object, name: str = "") -> TorchProcessRunner:
         """Return a callable that runs functions in a twin's process, where PyTorch is loaded.
@@ -106,9 +109,10 @@ def open_hosts(
         return
     view.show_status("starting Ray")
     import_ray_for_loopback()
-    from p2pftl.simulation.ray.cluster import RayCluster
+    from p2pftl.simulation.ray.cluster import MEMORY_HINT, RayCluster
 
     cluster = RayCluster(None, "p2pftl", view.show_status)
+    check_alive = partial(cluster.check_alive, f"{MEMORY_HINT}, then start the node again")
     try:
         with interrupts.delay_interrupts():
             cluster.connect(interrupts.raise_if_stopped)
@@ -116,7 +120,12 @@ def open_hosts(
 
         if cluster.dashboard:
             view.show_dashboard(cluster.dashboard)
-        yield ParticipantHosts({name: RayHost(name) for name in names}, cluster.dashboard)
+        yield ParticipantHosts(
+            {name: RayHost(name, cluster) for name in names}, cluster.dashboard, check_alive
+        )
+    except Exception:
+        check_alive()  # reports the cause, if a host has died with Ray
+        raise
     finally:
         interrupts.run_cleanup(cluster.stop)
 

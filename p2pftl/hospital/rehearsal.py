@@ -159,6 +159,7 @@ async def _run_plan(
         name = node.site.config.name
         while not (must_stop() or saved >= set(plan.topology.names)):
             await asyncio.sleep(WATCH_SECONDS)
+            hosts.check_alive()
             if name not in (*saved, CLOUD) and all(other.is_done for other in nodes):
                 try:
                     host = hosts.by_name[name]

@@ -286,6 +286,7 @@ class _SiteRun:
 
         async def watch(node: Node) -> None:
             while not interrupts.stop_requested:
+                self.hosts.check_alive()
                 await self._tick()
                 if self._is_over or self.is_replaced:
                     break

@@ -157,6 +157,10 @@ class Executor(ModelSource, Protocol):
         """
         ...
 
+    def check_alive(self) -> None:
+        """Raise E624 if the executor can no longer run any process."""
+        ...
+
     def stop(self) -> None:
         """Stop all worker processes, and remove their temporary files."""
         ...

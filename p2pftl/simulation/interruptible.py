@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from p2pftl.core.params import Vector
@@ -29,8 +29,19 @@ class InterruptibleExecutor:
         self.executor = executor
         self.allow_interrupt = allow_interrupt
 
+    @contextmanager
+    def _blocking_call(self) -> Iterator[None]:
+        """Allow interrupts, and report a dead executor instead of the errors that it causes."""
+        self.check_alive()
+        try:
+            with self.allow_interrupt():
+                yield
+        except Exception:
+            self.check_alive()
+            raise
+
     def run_with_torch(self, function: Callable[[], T]) -> T:
-        with self.allow_interrupt():
+        with self._blocking_call():
             return self.executor.run_with_torch(function)
 
     def start_participants(
@@ -40,13 +51,13 @@ class InterruptibleExecutor:
         store: CheckpointStore,
         checkpoint: Checkpoint | None = None,
     ) -> list[StepResult]:
-        with self.allow_interrupt():
+        with self._blocking_call():
             return self.executor.start_participants(
                 build_participant, worker_groups, store, checkpoint
             )
 
     def save_checkpoint(self, folder: Path) -> dict[str, str]:
-        with self.allow_interrupt():
+        with self._blocking_call():
             return self.executor.save_checkpoint(folder)
 
     def advance(self, name: str, until: float) -> None:
@@ -56,31 +67,34 @@ class InterruptibleExecutor:
         self.executor.flush()
 
     def wait_for_reports(self) -> Sequence[ExecutorReport]:
-        with self.allow_interrupt():
+        with self._blocking_call():
             return self.executor.wait_for_reports()
 
     def kill(self, name: str) -> None:
         self.executor.kill(name)
 
     def restart_participant(self, name: str, incarnation: int, at: float) -> StepResult:
-        with self.allow_interrupt():
+        with self._blocking_call():
             return self.executor.restart_participant(name, incarnation, at)
 
     def set_total_rounds(self, names: Sequence[str], rounds: int) -> None:
-        with self.allow_interrupt():
+        with self._blocking_call():
             self.executor.set_total_rounds(names, rounds)
 
     def vector(self, name: str) -> Vector:
-        with self.allow_interrupt():
+        with self._blocking_call():
             return self.executor.vector(name)
 
     def best_vector(self, name: str) -> Vector | None:
-        with self.allow_interrupt():
+        with self._blocking_call():
             return self.executor.best_vector(name)
 
     def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
-        with self.allow_interrupt():
+        with self._blocking_call():
             return self.executor.query_models(name, query)
+
+    def check_alive(self) -> None:
+        self.executor.check_alive()
 
     def stop(self) -> None:
         self.executor.stop()

@@ -119,5 +119,8 @@ class LocalExecutor:
     def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
         return self.worker.query_models(name, query)
 
+    def check_alive(self) -> None:
+        """Do nothing, because the local executor needs no other process."""
+
     def stop(self) -> None:
         """Do nothing, because the local executor starts no processes."""

@@ -194,6 +194,9 @@ class SimulatedProcesses:
     def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
         return self._homes[name].worker.query_models(name, query)
 
+    def check_alive(self) -> None:
+        """Do nothing, because only the participants can fail here."""
+
     def stop(self) -> None:
         pass
 

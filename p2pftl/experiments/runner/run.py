@@ -7,7 +7,7 @@ import shlex
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -261,6 +261,9 @@ class _StageRunner:
                 # Only fills the cache on idle cores: the target's own stage reports any error.
                 stack.enter_context(_prepare_data(stage.source.target))
             outcome, baselines = self._run_passes(replace(stage, federation=federation), plan, view)
+        # Ray ends a process that stays connected to a dead cluster, and a report can take minutes.
+        if outcome.error and self.executor:
+            self.interrupts.run_cleanup(self.executor.stop)
         return finish_run(
             stage.folder.path,
             outcome,
@@ -295,6 +298,8 @@ class _StageRunner:
             with self.interrupts.allow_interrupts():
                 if not prepared.done():
                     view.show_status("preparing data")
+                while not wait([prepared], timeout=1.0).done:
+                    executor.check_alive()
                 return build_plan_from_federation(prepared.result(), self.executor.run_with_torch)
 
     def _run_passes(

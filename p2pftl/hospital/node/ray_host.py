@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 from collections.abc import Callable
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -13,6 +14,7 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.core.utils.resources import reduce_garbage_collection
 from p2pftl.hospital.node.host import Host, HostDied, HostOutputs, raise_if_error
 from p2pftl.simulation.ray.actor_log import log_events, open_actor_log
+from p2pftl.simulation.ray.cluster import CHECK_INTERVAL, RayCluster
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -36,25 +38,32 @@ class LiveTwinActor(Host):
 class RayHost:
     """Handle of a `LiveTwinActor`, which the dashboard shows under the twin's name."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, cluster: RayCluster) -> None:
         self._name = name
+        self._cluster = cluster
         self._starts = 0
         self._start_actor()
 
     async def call(
         self, method: Callable[Concatenate[Host, P], T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
+        answer = asyncio.ensure_future(self._actor.call.remote(method.__name__, *args, **kwargs))
         try:
-            result: T | P2pftlError = await self._actor.call.remote(
-                method.__name__, *args, **kwargs
-            )
+            while not answer.done():
+                if not self._cluster.is_alive:  # the answer would never come
+                    raise HostDied
+                await asyncio.wait([answer], timeout=CHECK_INTERVAL)
+            result: T | P2pftlError = answer.result()
         except RayError:
             raise HostDied from None
+        finally:
+            answer.cancel()  # also keeps asyncio from logging an error that nobody has read
         return raise_if_error(result)
 
     def restart_host(self) -> None:
-        ray.kill(self._actor)
-        self._start_actor()
+        if self._cluster.is_alive:  # otherwise the node is about to end
+            ray.kill(self._actor)
+            self._start_actor()
 
     def _start_actor(self) -> None:
         self._starts += 1

@@ -148,7 +148,7 @@ class ActorRegistry:
         refs = {self.actors[number].actor.get_location.remote(): number for number in numbers}
         if not refs:
             return set()
-        done, _ = ray.wait(list(refs), num_returns=len(refs), timeout=ANSWER_TIMEOUT)
+        done = self.cluster.wait(refs, len(refs), ANSWER_TIMEOUT)
         return {refs[ref] for ref in done if self._record_location(refs[ref], ref)}
 
     def get_actor_location(self, number: int, timeout: float = ANSWER_TIMEOUT) -> ActorLocation:
@@ -159,7 +159,7 @@ class ActorRegistry:
         """
         record = self.actors[number]
         if record.location is None:
-            record.location = ray.get(record.location_ref, timeout=timeout)
+            record.location = self.cluster.get(record.location_ref, timeout)
         return record.location
 
     def kill_actor(self, number: int) -> bool:
@@ -175,7 +175,7 @@ class ActorRegistry:
                 return False
             if location.ray_machine == ray.get_runtime_context().get_node_id():
                 return True
-        return _wait_for_actor_death(record.actor)
+        return _wait_for_actor_death(self.cluster, record.actor)
 
     def is_machine_lost(self, number: int) -> bool:
         """Return whether the machine that was chosen for an actor has left the cluster."""
@@ -214,7 +214,7 @@ def _wait_for_exit(location: ActorLocation) -> bool:
     return not processes.is_process_alive(process)
 
 
-def _wait_for_actor_death(actor: Any) -> bool:
+def _wait_for_actor_death(cluster: RayCluster, actor: Any) -> bool:
     """Wait for Ray to report an actor as dead, and return False on timeout.
 
     If its machine was lost, this takes some seconds.
@@ -222,7 +222,7 @@ def _wait_for_actor_death(actor: Any) -> bool:
     deadline = time.monotonic() + ANSWER_TIMEOUT
     while time.monotonic() < deadline:
         try:
-            ray.get(actor.get_location.remote(), timeout=1.0)
+            cluster.get(actor.get_location.remote(), timeout=1.0)
         except ActorUnavailableError:
             time.sleep(0.1)
         except RayActorError:

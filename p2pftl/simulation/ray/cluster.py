@@ -10,11 +10,11 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import cached_property
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import psutil
 import ray
@@ -22,7 +22,7 @@ from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.utils.resources import count_usable_cores, measure_gpu_memory
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.simulation import processes
@@ -41,16 +41,24 @@ from p2pftl.simulation.ray.placement import Machine
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 # Ray gives its agents a fixed 15 s to start, which a busy machine can miss:
 # https://github.com/ray-project/ray/issues/65983
 START_ATTEMPTS = 5
 AGENT_TIMEOUT_MESSAGE = b"Timed out waiting for file"  # in the raylet's log
 MAX_CAUSE_LENGTH = 200  # characters
 GPU_ANSWER_TIMEOUT = 120.0  # seconds
+CHECK_INTERVAL = 1.0  # seconds of waiting between two checks that Ray is alive
 START_POLL_INTERVAL = 0.1  # seconds
 ADDRESS_FILE = "ray/ray_current_cluster"  # below RAY_TMPDIR; `ray.init` connects to this address
+MEMORY_HINT = "check that there is enough free memory"
 HEAD_LOG = "head.log"
-QUIET = {"log_to_driver": False, "logging_level": "ERROR", "configure_logging": False}
+QUIET: dict[str, Any] = {
+    "log_to_driver": False,
+    "logging_level": "ERROR",
+    "configure_logging": False,
+}
 # Folders of all clusters that this process has started. Ray writes its log into the first one, and
 # creates it again when a later cluster ends.
 _used_folders: list[Path] = []
@@ -86,6 +94,7 @@ class RayCluster:
         self.dashboard = ""
         self.fork_server: ForkServer | None = None
         self._head: subprocess.Popen[bytes] | None = None
+        self._vital_processes: list[psutil.Process] = []
         self._stopping = False
         self._ray_log_level = logging.getLogger("ray").level
 
@@ -139,8 +148,43 @@ class RayCluster:
             self.stop()
             raise
 
+    @property
+    def is_alive(self) -> bool:
+        """Whether the raylet and the GCS server run, as far as they are on this machine."""
+        return all(map(processes.is_process_alive, self._vital_processes))
+
+    def check_alive(self, fix: str = MEMORY_HINT) -> None:
+        """Raise E624 if the raylet or GCS server on this machine has died.
+
+        Ray raises no error of its own for that. It waits, and later ends this process.
+        """
+        if not self.is_alive:
+            problem = "Ray has stopped, because its raylet or GCS server died"
+            raise P2pftlError(codes.RAY_DIED, problem, fix=fix)
+
+    def wait(
+        self, refs: Collection[ray.ObjectRef[T]], count: int = 1, timeout: float = math.inf
+    ) -> list[ray.ObjectRef[T]]:
+        """Return `count` results that are ready, or fewer after `timeout` seconds.
+
+        Raises:
+            P2pftlError: E624 if Ray dies meanwhile
+        """
+        deadline = time.monotonic() + timeout
+        while True:
+            seconds = max(0.0, min(CHECK_INTERVAL, deadline - time.monotonic()))
+            done, _ = ray.wait(list(refs), num_returns=count, timeout=seconds)
+            self.check_alive()
+            if len(done) == count or time.monotonic() >= deadline:
+                return done
+
+    def get(self, ref: ray.ObjectRef[T], timeout: float = math.inf) -> T:
+        """Return a result as `ray.get` does, but raise E624 if Ray dies meanwhile."""
+        return ray.get(ref, timeout=None if self.wait([ref], timeout=timeout) else 0)
+
     def machines(self) -> list[Machine]:
         """Return the machines that are up."""
+        self.check_alive()
         return [_parse_machine(node) for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
 
     @cached_property
@@ -168,8 +212,11 @@ class RayCluster:
         """
         by_force = self._stopping
         self._stopping = True
+        # In a child of process 1, such as a service of systemd, disconnecting from a dead raylet
+        # ends the process at once, before it has reported the error.
+        may_disconnect = os.getppid() != 1 or self.is_alive
         try:
-            if not by_force:
+            if may_disconnect and not by_force:
                 ray.shutdown()
         finally:
             if self.fork_server:
@@ -182,6 +229,10 @@ class RayCluster:
     def _attach(self, **options: Any) -> None:
         """Connect this process to a running cluster."""
         address = ray.init(namespace=self.namespace, **QUIET, **options).dashboard_url
+        node = ray.get_runtime_context().get_node_id()
+        self._vital_processes = processes.find_matching_processes(
+            lambda one: one.name() in head.VITAL_PROCESSES and node in " ".join(one.cmdline())
+        )
         # Not the token itself: terminal output ends up in logs of batch jobs and in bug reports.
         login = f" (login token: {command})" if (command := find_token_command()) else ""
         self.dashboard = f"http://{address}/#/actors{login}" if address else ""
@@ -205,7 +256,9 @@ class RayCluster:
                     self._start_head(folder, raise_if_stopped)
                     # Given an address instead of ADDRESS_FILE, Ray would not use the token.
                     self._attach(runtime_env=runtime_env)
-                return
+                if len(self._vital_processes) == len(head.VITAL_PROCESSES):
+                    return
+                raise ChildProcessError("its raylet or GCS server died")
             except Exception as error:
                 raise_if_stopped()
                 if attempt == START_ATTEMPTS:

@@ -12,6 +12,7 @@ scheduler instead restarts the participants in a new actor from their last saved
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -133,7 +134,7 @@ class RayExecutor:
         while True:
             number = self._actor_numbers[name]
             try:
-                result: T = get_actor_result(
+                result: T = self._get_result(
                     self._actors[number].actor.call_in_worker_thread.remote(function),
                     timeout=ACTOR_TIMEOUT,
                 )
@@ -192,9 +193,7 @@ class RayExecutor:
         steps: dict[str, list[StepResult]] = {}  # by the first name of the group
         deadline = time.monotonic() + ACTOR_TIMEOUT
         while starting:
-            done, _ = ray.wait(
-                list(starting), num_returns=1, timeout=max(0.0, deadline - time.monotonic())
-            )
+            done = self.cluster.wait(starting, timeout=deadline - time.monotonic())
             if not done:
                 raise UsageError(
                     codes.PROCESS_DIED,
@@ -214,6 +213,9 @@ class RayExecutor:
         self._unfinished = {step.name for step in first_steps if not step.done} - {CLOUD}
         return first_steps
 
+    def check_alive(self) -> None:
+        self.cluster.check_alive()
+
     def stop(self) -> None:
         """Stop the actors and any private cluster, and remove the temporary files.
 
@@ -225,6 +227,7 @@ class RayExecutor:
         self._watchdog.stop()
         try:
             with contextlib.suppress(Exception):
+                self.cluster.check_alive()  # `ray.kill` would wait for a dead GCS server
                 for record in records.values():
                     ray.kill(record.actor)
         finally:
@@ -281,6 +284,13 @@ class RayExecutor:
         self._actor_numbers |= dict.fromkeys(names, replacement)
         self._moved += names
 
+    def _get_result(self, ref: ray.ObjectRef[T | ActorFailure], timeout: float = math.inf) -> T:
+        """Return the result of an actor call, raising the error if it is an `ActorFailure`."""
+        result = self.cluster.get(ref, timeout)
+        if isinstance(result, ActorFailure):
+            raise result.error
+        return result
+
     def _list_arguments(self, names: Sequence[str]) -> tuple[object, ...]:
         """Return the builder, checkpoint store and private keys to pass to an actor."""
         keys = self._private_keys
@@ -302,7 +312,7 @@ class RayExecutor:
         """
         try:
             address = self._actors.get_actor_location(number).address
-            steps: list[StepResult] = get_actor_result(ref)
+            steps: list[StepResult] = self._get_result(ref)
         except RayActorError:
             raise
         except RayError as error:
@@ -339,7 +349,7 @@ class RayExecutor:
         for number, group in groups.items():
             try:
                 ref = self._actors[number].actor.find_received_messages.remote(group)
-                received = set(ray.get(ref, timeout=ANSWER_TIMEOUT))
+                received = set(self.cluster.get(ref, timeout=ANSWER_TIMEOUT))
             except (KeyError, RayError):  # the receiver is dead too, as the next poll will show
                 received = set()
             self._report_lost([key for key in group if key not in received])
@@ -361,9 +371,9 @@ class RayExecutor:
         self._send_orders()
         idle_since = time.monotonic()
         while not self._reports:
-            done, _ = ray.wait(list(self._awaited), num_returns=1, timeout=1.0)
+            done = self.cluster.wait(self._awaited, timeout=1.0)
             if done and len(self._awaited) > 1:
-                done, _ = ray.wait(list(self._awaited), num_returns=len(self._awaited), timeout=0)
+                done = self.cluster.wait(self._awaited, len(self._awaited), timeout=0)
             for ref in done:
                 self._handle_news(ref)
             if not done and time.monotonic() - idle_since > ACTOR_TIMEOUT:
@@ -454,7 +464,7 @@ class RayExecutor:
         files: dict[str, str] = {}
         with _translate_death():
             for ref in refs:
-                files |= get_actor_result(ref, timeout=ACTOR_TIMEOUT)
+                files |= self._get_result(ref, timeout=ACTOR_TIMEOUT)
         return files
 
     def set_total_rounds(self, names: Sequence[str], rounds: int) -> None:
@@ -467,7 +477,7 @@ class RayExecutor:
         ]
         for ref in refs:
             with contextlib.suppress(RayActorError):  # the scheduler repeats this after a restart
-                get_actor_result(ref, timeout=ACTOR_TIMEOUT)
+                self._get_result(ref, timeout=ACTOR_TIMEOUT)
 
     def vector(self, name: str) -> Vector:
         """Return the current parameters of a twin.
@@ -493,7 +503,7 @@ class RayExecutor:
         def call_actor() -> Any:
             actor = self._actors[self._actor_numbers[name]].actor
             answer = getattr(actor, method).remote(name, *arguments)
-            return get_actor_result(answer, timeout=ACTOR_TIMEOUT)
+            return self._get_result(answer, timeout=ACTOR_TIMEOUT)
 
         if self._unfinished & self._actor_numbers.keys():
             with _translate_death():
@@ -514,7 +524,7 @@ class RayExecutor:
         number = self._actor_numbers.pop(name)
         record = self._actors[number]
         with contextlib.suppress(RayError):  # it is dead already
-            ray.get(record.actor.save_reported_states.remote(), timeout=ANSWER_TIMEOUT)
+            self.cluster.get(record.actor.save_reported_states.remote(), timeout=ANSWER_TIMEOUT)
         self._forget_actor(number, [name])
         if not self._actors.kill_actor(number):
             raise P2pftlError(
@@ -555,7 +565,7 @@ class RayExecutor:
             self._run, number, *self._list_arguments([name]), name, incarnation, at
         )
         try:
-            step: StepResult = get_actor_result(ref, timeout=ACTOR_TIMEOUT)
+            step: StepResult = self._get_result(ref, timeout=ACTOR_TIMEOUT)
         except CheckpointError as error:
             if error.code != codes.RUN_NOT_FOUND or len(self.cluster.machines()) == 1:
                 raise
@@ -620,11 +630,3 @@ def _translate_death() -> Iterator[None]:
         raise CheckpointError(
             codes.PROCESS_DIED, "a worker process died while the run was being saved"
         ) from error
-
-
-def get_actor_result(ref: ray.ObjectRef[T | ActorFailure], timeout: float | None = None) -> T:
-    """Return the result of an actor call, raising the error if it is an `ActorFailure`."""
-    result = ray.get(ref, timeout=timeout)
-    if isinstance(result, ActorFailure):
-        raise result.error
-    return result

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-import ray
 from ray.exceptions import RayError
 
 from p2pftl.core import codes
@@ -90,7 +89,7 @@ def name_machine_in_error(error: P2pftlError, actors: ActorRegistry, number: int
 def _run_check(actors: ActorRegistry, number: int, check: Callable[[], None]) -> None:
     answer = actors[number].actor.call_in_worker_thread.remote(check)
     try:
-        result = ray.get(answer, timeout=ACTOR_TIMEOUT)
+        result = actors.cluster.get(answer, timeout=ACTOR_TIMEOUT)
     except RayError as error:
         machine = actors[number].placement.machine[:8]
         problem = f"the Ray node {machine} could not be checked ({type(error).__name__})"
