@@ -7,7 +7,7 @@ import shlex
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -264,6 +264,9 @@ class _StageRunner:
                 # Only fills the cache on idle cores: the target's own stage reports any error.
                 stack.enter_context(_prepare_data(stage.source.target))
             outcome, baselines = self._run_passes(replace(stage, federation=federation), plan, view)
+        # Ray ends a process that stays connected to a dead cluster, and a report can take minutes.
+        if outcome.error and self.executor:
+            self.interrupts.run_cleanup(self.executor.stop)
         return finish_run(
             stage.folder.path,
             outcome,
@@ -287,12 +290,19 @@ class _StageRunner:
         with _prepare_data(federation) as prepared:
             with self.interrupts.delay_interrupts():
                 executor, self.cores, self.gpu_memory = _start_executor(
-                    self.executor_name, self.address, federation, view, self.executor
+                    self.executor_name,
+                    self.address,
+                    federation,
+                    view,
+                    self.executor,
+                    self.interrupts,
                 )
                 self.executor = InterruptibleExecutor(executor, self.interrupts.allow_interrupts)
             with self.interrupts.allow_interrupts():
                 if not prepared.done():
                     view.show_status("preparing data")
+                while not wait([prepared], timeout=1.0).done:
+                    executor.check_alive()
                 return build_plan_from_federation(prepared.result(), self.executor.run_with_torch)
 
     def _run_passes(
@@ -425,6 +435,7 @@ def _start_executor(
     federation: Federation,
     view: RunDisplay,
     previous: InterruptibleExecutor | None,
+    interrupts: InterruptHandler,
 ) -> tuple[Executor, int, tuple[int, ...]]:
     """Start the local or Ray executor, and return it with its cores and its GPUs' free bytes.
 
@@ -451,7 +462,11 @@ def _start_executor(
         if executor is not None:
             executor.stop()
         executor = RayExecutor(
-            run=federation.settings.run, address=address, notice=view.show_status, device=device
+            run=federation.settings.run,
+            address=address,
+            notice=view.show_status,
+            device=device,
+            raise_if_stopped=interrupts.raise_if_stopped,
         )
     gpu_memory = executor.cluster.gpu_memory
     packing = federation.assign_worker_processes(executor.cores, gpu_memory)
