@@ -74,7 +74,15 @@ def check_address(address: str | None) -> None:
             fix=f"{hint}, or {USE_LOCAL_HINT}",
         )
     token = _read_auth_token() if answer == "token" else ""
-    if answer == "token" and _probe_cluster(host, port, token) != "ray":
+    if kept := keep_first_token(""):
+        if answer != "token" or _probe_cluster(host, port, kept) != "ray":
+            raise UsageError(
+                codes.RAY_TOKEN_REQUIRED,
+                f"the Ray cluster at {place} does not use the token of an earlier run of this"
+                " process, and Ray cannot change tokens",
+                fix="restart Python, or the kernel of the notebook",
+            )
+    elif answer == "token" and _probe_cluster(host, port, token) != "ray":
         reason = "the configured token was rejected" if token else "no token is configured"
         problem = f"the Ray cluster at {place} requires a token, but {reason}"
         raise UsageError(
@@ -85,13 +93,7 @@ def check_address(address: str | None) -> None:
                 " shows it)"
             ),
         )
-    if keep_first_token(token) != token:
-        raise UsageError(
-            codes.RAY_TOKEN_REQUIRED,
-            f"the Ray cluster at {place} does not use the token of an earlier run of this process,"
-            " and Ray cannot change tokens",
-            fix="restart Python, or the kernel of the notebook",
-        )
+    keep_first_token(token)
     os.environ["RAY_AUTH_MODE"] = "token" if token else "disabled"
 
 

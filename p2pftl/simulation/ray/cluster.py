@@ -33,6 +33,7 @@ from p2pftl.simulation.ray.environment import (
     RAY_ENVIRONMENT,
     create_private_folder,
     find_token_command,
+    keep_first_token,
     set_environment,
     write_token_file,
 )
@@ -222,6 +223,9 @@ class RayCluster:
             if self.fork_server:
                 self.fork_server.stop()
             self._kill_head()
+            if self._vital_processes and self.address is None:
+                # Ray has kept the token. The processes of a later `ray.init` by the user need it.
+                os.environ["RAY_AUTH_TOKEN"] = keep_first_token("")
             for folder in _used_folders:
                 processes.remove_folder(folder)
             logging.getLogger("ray").setLevel(self._ray_log_level)

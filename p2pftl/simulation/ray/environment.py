@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import shlex
+import sys
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -59,7 +60,20 @@ def _update_environment(changes: Mapping[str, str | None]) -> None:
 
 
 def import_ray_for_loopback() -> None:
-    """Import Ray so that a cluster started by this process listens on loopback only."""
+    """Import Ray so that a cluster started by this process listens on loopback only.
+
+    Raises:
+        UsageError: E606 if the user has already used Ray with a token in this process
+    """
+    # `ray.init` leaves this mode behind. With the wrong token, a later start would hang.
+    has_used_token = "ray" in sys.modules and os.environ.get("RAY_AUTH_MODE") == "token"
+    if has_used_token and not _kept_tokens:
+        raise UsageError(
+            codes.RAY_TOKEN_REQUIRED,
+            "Ray was imported earlier with RAY_AUTH_MODE=token, as after ray.init(), so it cannot"
+            " use the private token of a new cluster",
+            fix="restart Python and run p2pftl before your own Ray code, or use the local executor",
+        )
     unset = {key: value for key, value in RAY_ENVIRONMENT.items() if key not in os.environ}
     with set_environment(**unset, **LOOPBACK_ONLY):
         import ray  # noqa: F401

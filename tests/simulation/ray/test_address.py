@@ -24,3 +24,12 @@ def test_cluster_with_another_token_than_an_earlier_run_of_the_process_is_refuse
         address.check_address(f"127.0.0.1:{server.getsockname()[1]}")
     assert refusal.value.code == "E606"
     assert "restart" in refusal.value.fix
+
+
+def test_private_cluster_is_refused_after_users_own_ray_init(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(environment, "_kept_tokens", [])
+    monkeypatch.setenv("RAY_AUTH_MODE", "token")  # as `ray.init` leaves it
+    with pytest.raises(UsageError, match="E606"):
+        environment.import_ray_for_loopback()
