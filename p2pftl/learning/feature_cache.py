@@ -5,6 +5,9 @@ batch size, because torch chooses its kernels by size. It does not depend on the
 batch or on the image's position. Frozen layers therefore always run on batches of one fixed size,
 padded if necessary, and a cached feature equals a newly computed one bit for bit. The cache affects
 only the speed of a run, never its results.
+
+Differential privacy must also hold for a network that mixes the images of a batch, as `x / x.max()`
+does. A private network therefore runs on one image at a time, and has a disk cache of its own.
 """
 
 from __future__ import annotations
@@ -28,7 +31,9 @@ from p2pftl.learning.config import FeatureCache
 from p2pftl.learning.feature_store import ENTRY_BYTES, CacheStats, DiskStore, MemoryStore
 from p2pftl.learning.networks.covariates import attach_covariates, split_covariates
 from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.networks.structure import GroupedNetwork
 from p2pftl.learning.networks.trial import draw_noise
+from p2pftl.learning.training_loop import use_isolated_random_state
 
 Rows = npt.NDArray[np.int64]
 
@@ -148,7 +153,8 @@ class CachedFeatures:
                 probe = self.network.forward_until(noise, layers.depth).float().cpu()
             self._probes.setdefault((layers.depth, shape), probe[0])
             batch = (_choose_batch(self.network, noise), *shape)
-            facts = f"{batch} {self.network.compute} {torch.__version__} {self._code}".encode()
+            settings = self.network.compute, self.network.is_private
+            facts = f"{batch} {settings} {torch.__version__} {self._code}".encode()
             parts = (self.network.constants_digest, layers.values, probe.numpy().tobytes(), facts)
             name = hashlib.sha256(b"".join(parts)).hexdigest()[:32]
             self._disks[shape] = DiskStore(self._folder / name)
@@ -299,9 +305,11 @@ class FrozenLayers:
         network = self.cache.network
         features = list[Tensor]()
         size = _choose_batch(network, inputs)
-        for part in torch.split(inputs, size):
+        for part in torch.split(inputs, 1 if network.is_private else size):
             padded = part if len(part) == size else part[torch.arange(size) % len(part)]
-            features += network.forward_until(padded, self.depth)[: len(part)].cpu().unbind()
+            # Random numbers must not depend on how many were drawn for earlier images.
+            with use_isolated_random_state(network.device, 0):
+                features += network.forward_until(padded, self.depth)[: len(part)].cpu().unbind()
             count_images(len(part))
         return features
 
@@ -314,6 +322,8 @@ def _choose_batch(network: FlatModule, inputs: Tensor) -> int:
     """Return the fixed batch size for running frozen layers on these inputs."""
     if inputs.dim() > 4:
         return 1
+    if network.is_private:  # a user's network gets the image twice, as `squeeze()` would drop a 1
+        return 1 if isinstance(network.module, GroupedNetwork) else 2
     side = getattr(network.module, "image_size", None)
     side = side if isinstance(side, int) else inputs.shape[-1]
     if side <= TINY_IMAGE:

@@ -60,17 +60,22 @@ class ClassificationScores(TypedDict):
 
 @torch.no_grad()
 def iterate_logits(
-    features: CachedFeatures, vector: Vector, cohort: Cohort | AugmentedView, frozen: int = 0
+    features: CachedFeatures,
+    vector: Vector,
+    cohort: Cohort | AugmentedView,
+    frozen: int = 0,
+    batches: Iterable[npt.NDArray[np.int64]] = (),
 ) -> Iterator[Tensor]:
     """Yield the logits [B, classes] of the model `vector` for a cohort, batch by batch, on the CPU.
 
     Args:
         features: the network to compute with, whose parameters are overwritten, and its cache
         frozen: number of frozen layer groups
+        batches: see `iterate_outputs`
     """
     features.network.load(vector)
     features.network.freeze()
-    yield from iterate_outputs(features.wrap_frozen_layers(frozen), cohort)
+    yield from iterate_outputs(features.wrap_frozen_layers(frozen), cohort, batches)
 
 
 @torch.no_grad()

@@ -346,6 +346,7 @@ class ParticipantFactory:
             ledger=ledger or SimulatedLedger(),
             projection=self.projection,
             results=self.results,
+            is_private=scenario.privacy is not None,
         )
         return scenario.task.build_task(setup)
 

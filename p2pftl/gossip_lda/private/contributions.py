@@ -1,8 +1,9 @@
 """Compute the releases before their noise, as sums of one function over patients.
 
 Each function receives the rows of one patient and public values, and returns a vector of length at
-most 1. `data.sources.by_patient` ensures that the rows depend on no other patient. Adding or
-removing a patient therefore changes a sum by at most 1.
+most 1. The rows depend on no other patient: `data.sources.by_patient` reads each patient alone, and
+`compute_embeddings` embeds each image alone. Adding or removing a patient therefore changes a sum
+by at most 1.
 """
 
 from __future__ import annotations

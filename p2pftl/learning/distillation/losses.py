@@ -143,10 +143,14 @@ class PeerModel:
 def compute_embeddings(
     features: CachedFeatures, vector: Vector, cohort: Cohort | AugmentedView, frozen: int = 0
 ) -> npt.NDArray[np.float64]:
-    """Return the embeddings [images, width] of a cohort. See `iterate_logits` for the arguments."""
+    """Return the embeddings [images, width] of a cohort. See `iterate_logits` for the arguments.
+
+    A private network sees one image at a time, also in the layers that are not cached.
+    """
+    rows = list(np.arange(len(cohort))[:, None]) if features.network.is_private else []
     hook = EmbeddingHook(features.network)
     try:
-        batches = iterate_logits(features, vector, cohort, frozen)
+        batches = iterate_logits(features, vector, cohort, frozen, rows)
         return join_batches((hook.embeddings.cpu().double() for _ in batches), len(cohort)).numpy()
     finally:
         hook.close()

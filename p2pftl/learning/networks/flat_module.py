@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -23,6 +23,7 @@ from p2pftl.core.params import Vector
 from p2pftl.learning.config import ComputeSettings
 from p2pftl.learning.networks.covariates import WithCovariates, attach_covariates, split_covariates
 from p2pftl.learning.networks.deep_supervision import DeepSupervisionOutputs
+from p2pftl.learning.networks.isolation import discard_state_changes
 from p2pftl.learning.networks.precision import autocast_compute
 from p2pftl.learning.networks.structure import GroupedNetwork, NetworkStructure, SelectOutputs
 
@@ -90,7 +91,11 @@ class FlatModule:
         parameters: weights and norm parameters of the vector by name
         statistics: names of the running means and variances in the vector
         covariates: number of the channels that `forward_from` passes straight to the head
+        is_private: whether the network computes under differential privacy. Features and
+            embeddings are then computed image by image, and a user's network keeps no state.
     """
+
+    is_private = False
 
     def __init__(
         self,
@@ -168,8 +173,9 @@ class FlatModule:
             # The head computes in float32, because ties in bfloat16 would distort the AUROC.
             values = attach_covariates(values.float(), covariates)
             return self.module.forward_groups(values, head, head + 1)
-        with autocast_compute(self.compute):
-            outputs: Any = self.tail(values) if depth and self.tail else self.module(values)
+        layers = self.tail if depth and self.tail else self.module
+        with autocast_compute(self.compute), self._isolate(layers):
+            outputs: Any = layers(values)
         outputs = outputs if depth or self._select is None else self._select(outputs)
         if self.compute.precision != "bf16":
             return outputs
@@ -328,6 +334,9 @@ class FlatModule:
     def freeze(self) -> None:
         """Freeze the whole model: evaluation mode, no gradients."""
         self.set_trainable(())
+
+    def _isolate(self, layers: nn.Module) -> AbstractContextManager[None]:
+        return discard_state_changes(layers) if self.is_private else nullcontext()
 
     def _bind_in_place(self) -> None:
         """Turn the module's tensors and gradients into views of two new flat tensors.

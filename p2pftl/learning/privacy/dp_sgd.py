@@ -12,6 +12,9 @@ patient or an image, and hides that influence in noise. One step:
 For example, with clip 1, three patients' gradients with the norms 0.5, 2 and 4 are scaled by 1, 1/2
 and 1/4. With 100 patients and a sampling rate of 0.04, the noisy sum is divided by 4.
 
+Frozen layers run on one image at a time (`feature_cache`), and a forward pass leaves no state in
+the network (`networks.isolation`).
+
 An empty batch still takes a step, of noise alone. Running statistics get no noise, so they must not
 change. `training.max_gradient_norm` clips the noisy gradient, which costs no privacy. The task's
 default limit is meant for gradients without noise and is not applied.
@@ -230,9 +233,9 @@ class PrivateTraining:
         if gather_ranges(vector, fixed).tobytes() != gather_ranges(start, fixed).tobytes():
             raise ScenarioError(
                 codes.DP_UNSUPPORTED_NETWORK,
-                "the network changes a buffer even in evaluation mode, which DP-SGD cannot protect",
+                "a buffer or frozen parameter changed during training, which DP-SGD cannot protect",
                 where="privacy",
-                fix="change buffers only under `if self.training`",
+                fix="do not change the network's tensors in a loss, an augmentation or a task",
             )
         if not np.isfinite(vector).all():
             problem = f"{twin}, round {round}: the weights are not finite at learning rate {rate:g}"

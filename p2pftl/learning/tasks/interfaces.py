@@ -108,6 +108,7 @@ class TwinSetup:
         ledger: the record of the twin's releases
         projection: the projection of embeddings for private class statistics, or None
         results: the test results that twins with identical models share, or None
+        is_private: whether the scenario has differential privacy
     """
 
     name: str
@@ -131,6 +132,7 @@ class TwinSetup:
     ledger: ReleaseLedger = field(default_factory=SimulatedLedger)
     projection: Projection | None = None
     results: ResultCache | None = None
+    is_private: bool = False
 
 
 class TaskPolicy(Component, ABC):

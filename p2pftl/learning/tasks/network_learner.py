@@ -126,7 +126,9 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
     """
 
     def build() -> FlatModule:
-        return policy.build_flat_network(setup.data, setup.seed, setup.compute)
+        network = policy.build_flat_network(setup.data, setup.seed, setup.compute)
+        network.is_private = setup.is_private
+        return network
 
     model = setup.make_once(NETWORK_KEY, build)
     has_teachers = setup.knowledge is not None and not isinstance(
