@@ -46,7 +46,8 @@ Variants:
 
 Invariants:
 
-- The total equals the pooled statistics only if all twins use the same frozen network.
+- The total equals the pooled statistics only if all twins use the same frozen network, and no
+  weight is capped (`checks.cap_largest_site`).
 - A total contains at most one record per twin. Records are added in the order of the twins' names,
   so the order of arrival does not affect the result.
 - Twins with the same records have the same total. The exception is `exchange.suspects: drop`, under

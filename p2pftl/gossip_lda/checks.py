@@ -1,7 +1,7 @@
 """Detect impossible or poisoned class statistics from other sites.
 
 The shared head is fitted to the sum of all sites' statistics (see `class_statistics`), so one
-faulty or malicious site could ruin it. There are two defences:
+faulty or malicious site could ruin it. There are three defences:
 
 1. Statistics are refused if no real images could have produced them, or if their counts or scale
    are implausible. For example, ten images of two classes cannot have a scatter of rank nine. A
@@ -9,6 +9,8 @@ faulty or malicious site could ruin it. There are two defences:
 2. A site is a suspect if the other sites predict each other much better without it, and predict it
    significantly worse than each other. This can reveal statistics that are possible but harmful,
    such as those of flipped labels.
+3. No site weighs more than all others together, so a forger gains little by claiming many images.
+   With few sites, this cap would cost a small site its gain from a large peer, and is not applied.
 
 The checks use no local images, so twins that hold the same statistics reach the same result.
 """
@@ -17,8 +19,9 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -34,7 +37,7 @@ from p2pftl.learning.lda.class_statistics import (
 from p2pftl.learning.lda.factor import Factor, sum_factors
 
 Array = npt.NDArray[np.float64]
-SuspectRule = Literal["name", "drop"]
+SuspectRule = Literal["name", "drop", "ignore"]
 
 ROUNDING = 3e-7  # rounding error of float32 statistics, as a fraction of their trace
 FIXED_POINT_ROUNDING = 1e-6  # bound on the absolute rounding error of each value of a secure sum
@@ -43,6 +46,7 @@ MAX_NORMALISED_SQUARE = 1.01  # the mean square of a normalised embedding, with 
 LENGTH_RATIO = 16  # maximum factor between a site's mean squared embedding and the median
 VALUE_RATIO = 100  # the same for the mean square of standardised regression targets
 CAP_RATIO = 2  # maximum weight of a site, as a multiple of the median image count
+MIN_SITES_FOR_CAP = 5  # see `cap_largest_site`, and docs/results/forgers.md for the measurement
 LEAST_GAIN = 0.03  # minimum drop in the other sites' balanced error, per suspect
 LEAST_ERRORS = 8  # minimum drop counted in images, since a small sample's rate drops by chance
 FALSE_ALARM_RATE = 0.03  # at which any of several alike sites is an outlier by chance
@@ -63,6 +67,7 @@ class Checks:
         has_study_means: whether each row is the mean embedding of a study
         has_key_slices: whether a study counts once although it has several rows
         rescan: weight of the rescans' differences, which add one row for each image
+        owners: the site that runs each twin. A twin that is not listed is a site of its own.
     """
 
     shrink: float | None
@@ -71,6 +76,7 @@ class Checks:
     has_study_means: bool = False
     has_key_slices: bool = False
     rescan: float = 0.0
+    owners: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -78,16 +84,21 @@ class StatisticsCheckResult:
     """The accepted, refused and suspect sites after validating their class statistics.
 
     Attributes:
-        weights: factor on the statistics of each site that is used
+        weights: for each record that is used, the factor on each of its blocks
         shares: each accepted site's fraction of all images used
         refused: the reason for each refused site
         suspects: see `find_suspects`
     """
 
-    weights: Mapping[str, float]
+    weights: Mapping[str, Sequence[float]]
     shares: Mapping[str, float]
     refused: Mapping[str, str]
     suspects: tuple[str, ...]
+
+    @property
+    def capped(self) -> tuple[str, ...]:
+        """The records that are used, but not at their full weight."""
+        return tuple(sorted(name for name, factors in self.weights.items() if min(factors) < 1))
 
 
 def validate_and_detect_poisoning(
@@ -96,8 +107,9 @@ def validate_and_detect_poisoning(
     """Refuse impossible class statistics, and look for poisoned ones among the rest.
 
     Args:
-        suspects: "name" only reports suspects. "drop" excludes them and caps the weights of the
-            other sites, see `cap_weights`. None skips the search.
+        suspects: "name" reports suspects, and applies `cap_largest_site`. None applies only that
+            cap. "drop" first excludes the suspects and applies `cap_weights`. With "ignore", every
+            possible record counts fully.
     """
     counts = {site: record.count_images() for site, record in records.items()}
     refused = {site: "its counts are impossible" for site in records if records[site].is_empty}
@@ -109,14 +121,24 @@ def validate_and_detect_poisoning(
         refused |= _check_blocks(remaining, checks)
     valid = {site: record for site, record in records.items() if site not in refused}
     key = checks.shrink, *((site, record.digest) for site, record in valid.items())
-    found = memoize_result(key, find_suspects, valid, checks) if suspects else ()
+    is_searched = suspects in ("name", "drop")
+    found = memoize_result(key, find_suspects, valid, checks) if is_searched else ()
     weights = dict.fromkeys(valid, 1.0)
     if suspects == "drop":
         capped = cap_weights({site: counts[site] for site in valid})
         weights = {site: weight for site, weight in capped.items() if site not in found}
-    images = sum(weight * counts[site] for site, weight in weights.items())
-    shares = {site: weight * counts[site] / images for site, weight in weights.items()}
-    return StatisticsCheckResult(weights, shares, refused, found)
+    by_block: dict[str, list[float]] = {site: [] for site in weights}
+    used = dict.fromkeys(weights, 0.0)
+    for parts in zip(*(valid[site].blocks for site in weights), strict=True):
+        pairs = zip(weights, parts, strict=True)
+        images = {site: weights[site] * block.count_images() for site, block in pairs}
+        caps = {} if suspects == "ignore" else cap_largest_site(images, checks.owners)
+        for site, weight in weights.items():
+            by_block[site].append(weight * caps.get(site, 1.0))
+            used[site] = max(used[site], images[site] * caps.get(site, 1.0))
+    total = sum(used.values())
+    shares = {site: count / total for site, count in used.items()}
+    return StatisticsCheckResult(by_block, shares, refused, found)
 
 
 def _list_blocks(records: Mapping[str, FactorRecord]) -> Iterator[dict[str, FactorRecord]]:
@@ -224,6 +246,32 @@ def cap_weights(counts: Mapping[str, float]) -> dict[str, float]:
     """Return site weights that cap each site's image count at twice the median."""
     limit = CAP_RATIO * float(np.median([*counts.values()])) if counts else 0.0
     return {site: min(1.0, limit / count) for site, count in counts.items()}
+
+
+def cap_largest_site(
+    images: Mapping[str, float], owners: Mapping[str, str], min_sites: int = MIN_SITES_FOR_CAP
+) -> dict[str, float]:
+    """Return the factors that keep a site from weighing more than all other sites together.
+
+    The twins of a site count together, or a forger could spread its claim over several of them.
+    For example, a site with 900 images among four sites with 75 each gets the factor 1/3.
+
+    Args:
+        images: each twin's number of images in one block
+        owners: see `Checks`
+
+    Returns:
+        The factor of each twin of the largest site. The result is empty if that site has at most
+        half of the images, or if fewer than `min_sites` sites have any.
+    """
+    by_site: defaultdict[str, float] = defaultdict(float)
+    for twin, count in sorted(images.items()):  # all twins must round alike
+        by_site[owners.get(twin, twin)] += count
+    *others, largest = sorted(by_site, key=by_site.__getitem__)
+    limit = math.fsum(by_site[site] for site in others)
+    if by_site[largest] <= limit or sum(map(bool, by_site.values())) < min_sites:
+        return {}
+    return {twin: limit / by_site[largest] for twin in images if owners.get(twin, twin) == largest}
 
 
 def find_suspects(statistics: Mapping[str, FactorRecord], checks: Checks) -> tuple[str, ...]:

@@ -29,10 +29,9 @@ from p2pftl.gossip_lda.heads import (
     fit_heads,
     fit_site_head,
     measure_held_out_losses,
-    split_peers,
 )
 from p2pftl.gossip_lda.last_result import LastResult
-from p2pftl.gossip_lda.record import FactorRecord, Record, add_records
+from p2pftl.gossip_lda.record import FactorRecord, Record, add_blocks, add_records
 from p2pftl.gossip_lda.statistics import SiteStatistics
 from p2pftl.learning.lda.key_slices import NEGATIVE_STUDY_WEIGHT
 from p2pftl.learning.lda.projection import Floats
@@ -89,12 +88,14 @@ class Estimator:
         records: Mapping[str, FactorRecord],
         max_images: Mapping[str, int],
         suspects: SuspectRule | None,
+        owners: Mapping[str, str],
     ) -> PooledRecords:
         """Check all sites' records, and add up those that are accepted.
 
         Args:
             max_images: maximum image count by site. Sites that are not listed have no limit.
             suspects: see `validate_and_detect_poisoning`
+            owners: see `Checks`
         """
         uses_key_slices = any(self.statistics.uses_key_slices)
         if uses_key_slices:
@@ -107,6 +108,7 @@ class Estimator:
             has_study_means,
             uses_key_slices,
             self.statistics.record_format.rescan,
+            owners,
         )
         return self.sum_accepted_records(
             records, validate_and_detect_poisoning(records, checks, suspects)
@@ -116,21 +118,22 @@ class Estimator:
         self, records: Mapping[str, Record], verdict: StatisticsCheckResult
     ) -> PooledRecords:
         """Add up the records that `verdict` accepts, in the order of the sites' names."""
+        record_format = self.statistics.record_format
         weights = dict(verdict.weights)
         # A suspect keeps its own statistics: it may be honest and have an unusual scanner.
         if self.name in verdict.suspects:
-            weights[self.name] = 1.0
+            weights.setdefault(self.name, [1.0] * record_format.blocks)
         names = sorted(weights)
-        record_format = self.statistics.record_format
         if names:
-            total = add_records(
-                [records[name] for name in names], [weights[name] for name in names]
-            )
+            total = add_blocks([records[name] for name in names], [weights[name] for name in names])
         else:
             total = record_format.make_empty_record()
-        others = (name for name in names if name != self.name)
-        peers = {name: PeerStatistics(records[name], weights[name]) for name in others}
-        return PooledRecords(verdict, total, split_peers(peers, record_format.blocks))
+        others = {name: records[name].blocks for name in names if name != self.name}
+        peers = [
+            {name: PeerStatistics(blocks[k], weights[name][k]) for name, blocks in others.items()}
+            for k in range(record_format.blocks)
+        ]
+        return PooledRecords(verdict, total, peers)
 
     # ------------------------------------------------------------------ batches of patients
 
@@ -171,13 +174,13 @@ class Estimator:
 
     # ------------------------------------------------------------------ held-out losses
 
-    def measure_losses(self, total: Record, weight: float) -> Vector:
+    def measure_losses(self, total: Record, weights: Sequence[float]) -> Vector:
         """Compute the shared head's leave-one-patient-out log losses on this twin's patients.
 
         Only the patients whose statistics are shared are scored.
 
         Args:
-            weight: factor on the twin's own statistics in `total`
+            weights: factor on each block of the twin's own statistics in `total`
 
         Returns:
             The result of `measure_held_out_losses` for each block.
@@ -185,9 +188,10 @@ class Estimator:
         is_sent = self.statistics.mask_shareable_images(self.statistics.site.images)
 
         def measure_blocks() -> Vector:
-            pairs = zip(total.blocks, self.statistics.select_rows(is_sent), strict=True)
+            parts = zip(total.blocks, self.statistics.select_rows(is_sent), weights, strict=True)
             losses = [
-                measure_held_out_losses(block, self.penalty, *sent, weight) for block, sent in pairs
+                measure_held_out_losses(block, self.penalty, *sent, weight)
+                for block, sent, weight in parts
             ]
             return np.array(losses, np.float32)
 

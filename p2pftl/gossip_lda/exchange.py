@@ -236,8 +236,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
         losses = {}
         for part, estimator in self._list_estimators().items():
             pooled = self._pool_records(part)
-            if weight := pooled.verdict.weights.get(self.twin.name):
-                losses[part] = estimator.measure_losses(pooled.total, weight)
+            if weights := pooled.verdict.weights.get(self.twin.name):
+                losses[part] = estimator.measure_losses(pooled.total, weights)
         return losses
 
     # ------------------------------------------------------------------ merge
@@ -309,6 +309,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 suspects=verdict.suspects,
                 dropped=self.suspect_rule == "drop" and bool(verdict.suspects),
                 is_adapted=shared.estimator.epsilon is not None,
+                capped=verdict.capped,
             )
         )
 
@@ -320,7 +321,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         limits = self.twin.settings.max_samples
         # The search for suspects is slow. If they are only named, it can wait for all records.
         is_settled = self._is_last_round() or not self.store.list_missing(STATISTICS)
-        suspects = self.suspect_rule if is_settled or self.suspect_rule == "drop" else None
+        suspects = self.suspect_rule if is_settled or self.suspect_rule != "name" else None
         key = suspects, limits, [*signed], [record.stamp.digest for record in signed.values()]
         pool = partial(self._decode_and_pool, part, signed, suspects)
         return self._pooled[part].get_or_compute(key, pool)
@@ -340,7 +341,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 except MalformedFactorError as error:
                     malformed[name] = str(error)
         limits = self.twin.settings.max_samples
-        pooled = self._list_estimators()[part].pool_records(records, limits, suspects)
+        owners = self.twin.keys.ring.sites
+        pooled = self._list_estimators()[part].pool_records(records, limits, suspects, owners)
         verdict = replace(pooled.verdict, refused={**pooled.verdict.refused, **malformed})
         return replace(pooled, verdict=verdict)
 

@@ -47,7 +47,7 @@ class PeerStatistics:
     """The class statistics that one peer has shared for fitting a linear head.
 
     Attributes:
-        cap: factor on the statistics in the shared head, see `cap_weights`
+        cap: factor on the statistics in the shared head, see `checks.cap_largest_site`
         includes_site: whether the site's own training patients are part of the statistics
     """
 
@@ -58,15 +58,6 @@ class PeerStatistics:
 
 PeersByBlock = Sequence[Mapping[str, PeerStatistics]]
 """For each block of a record, the peers' statistics of that block."""
-
-
-def split_peers(peers: Mapping[str, PeerStatistics], block_count: int) -> PeersByBlock:
-    """Split the peers' records into their blocks. Only multilabel tasks have several."""
-    blocks: list[dict[str, PeerStatistics]] = [{} for _ in range(block_count)]
-    for name, peer in peers.items():
-        for k, block in enumerate(peer.record.blocks):
-            blocks[k][name] = PeerStatistics(block, peer.cap, peer.includes_site)
-    return blocks
 
 
 @dataclass(frozen=True, eq=False)

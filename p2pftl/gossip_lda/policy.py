@@ -61,7 +61,8 @@ if TYPE_CHECKING:
 STUDY_PENALTY_FACTOR = 0.3  # a mean over slices is less noisy than one image
 TREE_FORGETS_STATISTICS = (
     "a tree carries only sums, so lda would lose the statistics of a twin that is absent",
-    "use method: gossip_lda, which gives the same head with exchange: {head: shared}",
+    "use method: gossip_lda, which gives the same head with"
+    " exchange: {head: shared, suspects: ignore}",
 )
 
 
@@ -296,14 +297,18 @@ class LdaHead(ParameterExtension):
 class Records(ExchangePolicy):
     """Send all class statistics to every twin, so each can fit the head of the pooled data.
 
+    Among five or more sites, no site weighs more than all others together. If this cap acts, the
+    head differs from that of the pooled data, and a note says so.
+
     Attributes:
         suspects: how to treat a suspect site, meaning one whose removal makes the other sites
             predict each other's data much better. `name` only reports it. `drop` excludes it, and
             also caps the weight of every site at twice the median number of images. An honest site
-            with an unusual scanner can be a suspect.
+            with an unusual scanner can be a suspect. `ignore` looks for no suspects and caps no
+            weight, so the shared head is always that of the pooled data.
         head: which head each twin uses. With `best`, each twin weighs every peer's statistics by
             how well they predict its own patients, and leaves out peers that make its head worse
-            than training alone. With `shared`, all statistics count fully, even forged ones.
+            than training alone. With `shared`, it uses the shared head, even if a forger harms it.
     """
 
     suspects: SuspectRule = "name"

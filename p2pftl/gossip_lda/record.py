@@ -251,6 +251,15 @@ def add_records(records: Sequence[Record], weights: Sequence[float]) -> DenseRec
     return _sums.setdefault((digest, classes, blocks), DenseRecord(values, classes, blocks, digest))
 
 
+def add_blocks(records: Sequence[Record], weights: Sequence[Sequence[float]]) -> DenseRecord:
+    """Return the sum of one or more records, given a weight for each block of each record."""
+    by_block = list(zip(*weights, strict=True))
+    if len(set(by_block)) == 1:
+        return add_records(records, by_block[0])
+    blocks = zip(*(record.blocks for record in records), strict=True)
+    return DenseRecord.join([*map(add_records, blocks, by_block)])
+
+
 @dataclass(frozen=True)
 class RecordFormat:
     """The blocks and the size of the records of a run.

@@ -13,6 +13,7 @@ adds patients. The roster cannot show that, because a twin that has declined add
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from dataclasses import replace
 from itertools import compress
 from typing import ClassVar, cast
 
@@ -21,7 +22,7 @@ import numpy as np
 from p2pftl.core import events
 from p2pftl.core.params import Vector
 from p2pftl.gossip_lda.estimator import Estimator
-from p2pftl.gossip_lda.heads import ALL_PEERS, PeersByBlock, split_peers
+from p2pftl.gossip_lda.heads import ALL_PEERS, PeersByBlock
 from p2pftl.gossip_lda.install_heads import (
     HeadRule,
     SharedHead,
@@ -188,7 +189,7 @@ def install_site_head_from_total(
         images = shared.estimator.statistics.site.images
         released = twin.ledger.mask_released_images(images) & (twin.name in members)
         others = shared.estimator.subtract_own_statistics(shared.total, released)
-        return split_peers({ALL_PEERS: others}, len(shared.heads))
+        return [{ALL_PEERS: replace(others, record=block)} for block in others.record.blocks]
 
     install_site_head(twin, now, rule, shared, list_peers)
 

@@ -26,7 +26,7 @@ def make_estimator(name: str, images: Cohort) -> Estimator:
 def pool_at_first_site(**cohorts: Cohort) -> tuple[Estimator, PooledRecords]:
     sites = [make_estimator(name, images) for name, images in cohorts.items()]
     records = {site.name: site.statistics.record for site in sites}
-    return sites[0], sites[0].pool_records(records, {}, None)
+    return sites[0], sites[0].pool_records(records, {}, None, {})
 
 
 def test_shared_head_of_three_records_equals_head_of_pooled_images() -> None:

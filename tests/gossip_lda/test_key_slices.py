@@ -137,7 +137,7 @@ def test_records_and_losses_do_not_leak_added_series_of_one_patient(
     )
     for estimator, later in zip(estimators, later_estimators, strict=True):
         total = estimator.statistics.record
-        before, after = (one.measure_losses(total, 1.0) for one in (estimator, later))
+        before, after = (one.measure_losses(total, [1.0]) for one in (estimator, later))
         assert before.any()
         assert (before != after).any() == is_exposed
         assert (compute_record(later) != total.values).any() == is_exposed

@@ -108,6 +108,7 @@ class RecordsMerged(Event):
         suspects: twins without which the others predict each other much better
         dropped: whether the suspects are left out
         is_adapted: whether the twin adapts that head to its own patients, so that models differ
+        capped: twins whose record counts with less than its number of images
     """
 
     round: int
@@ -120,6 +121,7 @@ class RecordsMerged(Event):
     suspects: tuple[str, ...]
     dropped: bool
     is_adapted: bool = False
+    capped: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

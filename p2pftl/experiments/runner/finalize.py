@@ -250,6 +250,7 @@ def _format_closing_lines(
         *warnings,
         *records.list_suspicious_records(),
         records.describe_left_out_records(),
+        records.describe_capped_records(),
     )
     yield from (f"note {note}" for note in notes if note)
 

@@ -68,6 +68,7 @@ def add_privacy_and_caveats_to_cards(
     suspects = abbreviate_names(state.suspicion.suspects)
     doubts = [f"suspected attackers in its run: {suspects}"] if suspects else []
     doubts += state.records.list_suspicious_records()
+    doubts += filter(None, [state.records.describe_capped_records()])
     caveats = {twin: card["caveats"] + doubts for twin, card in cards.items()}
     for twin, own in caveats.items():
         if twin in state.records.personalised and STAYS_AT_SITE not in own:

@@ -11,6 +11,7 @@ of key slices is therefore slightly optimistic. This module imports no torch.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -96,4 +97,9 @@ def combine_pooled_records(
     if len(set(uses_key_slices)) == 1:
         return chosen[0]
     total = DenseRecord.join([pooled.total.blocks[k] for k, pooled in enumerate(chosen)])
-    return PooledRecords(means.verdict, total, [pooled.peers[k] for k, pooled in enumerate(chosen)])
+    weights = {
+        name: [pooled.verdict.weights.get(name, own)[k] for k, pooled in enumerate(chosen)]
+        for name, own in means.verdict.weights.items()
+    }
+    peers = [pooled.peers[k] for k, pooled in enumerate(chosen)]
+    return PooledRecords(replace(means.verdict, weights=weights), total, peers)

@@ -107,7 +107,7 @@ class PrivateEstimator(Estimator):
         }
         sound = [name for name, problem in problems.items() if not problem]
         return StatisticsCheckResult(
-            weights=dict.fromkeys(sound, 1.0),
+            weights=dict.fromkeys(sound, (1.0,)),
             shares={name: 1 / len(sound) for name in sound},
             refused={name: problem for name, problem in sorted(problems.items()) if problem},
             suspects=(),

@@ -65,6 +65,16 @@ class RecordTracker:
             " record (docs/how-to/joining.md#the-head-that-a-site-uses)"
         )
 
+    def describe_capped_records(self) -> str:
+        """Describe whose weight in the shared head is capped, or return "" if nobody's is."""
+        if not (capped := {name for event in self.last.values() for name in event.capped}):
+            return ""
+        return (
+            f"the weight of {abbreviate_names(capped)} is capped, so the shared head is not the"
+            " head of the pooled data. If you trust every site's number of images, set"
+            " exchange.suspects: ignore"
+        )
+
     def describe(self) -> str:
         """Describe whether all twins have the same LDA head, and whose statistics are missing."""
         events = self.last.values()
@@ -158,7 +168,7 @@ class RecordTracker:
         """Return each twin's latest merge as the `records` entry of summary.json."""
         keys = ("head", "temperature", "used", "missing", "silent", "excluded", "suspects")
         return {
-            name: {key: getattr(event, key) for key in (*keys, "dropped")}
+            name: {key: getattr(event, key) for key in (*keys, "dropped", "capped")}
             for name, event in sorted(self.last.items())
         }
 

@@ -258,6 +258,8 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
     yield from (f"Mean {score}." for score in list_other_test_scores(run.summary))
     if rising := run.state.describe_rising_score():
         yield format_sentence(rising)
+    if capped := run.state.records.describe_capped_records():
+        yield format_sentence(capped)
     yield from _list_scope_limits(run)
     yield from list_classifier_caveats(run)
     for name, baseline in ((LOCAL, run.local_baseline), (TRANSFER, run.no_transfer)):
