@@ -1,4 +1,4 @@
-"""What the guard of a site's head gains against forged records, and costs without them."""
+"""What the guard and the cap gain against forged records, and cost without them."""
 
 from __future__ import annotations
 
@@ -33,6 +33,16 @@ def build_tables(results: Results) -> dict[str, Table]:
             for name, case in results[key].items()
         ]
         tables[key] = Table(headings, rows)
+    rows = [
+        [
+            name,
+            *(format_mean(case[head]) for head in ("alone", "uncapped", "capped")),
+            format_difference(case["capped"] | {"verdict": "undecided"}),
+        ]
+        for name, case in results["cap"].items()
+    ]
+    headings = ["case", ">alone", ">without cap", ">with cap"]
+    tables["cap"] = Table([*headings, "effect of the cap"], rows)
     rows = [
         [name, *("{} of {}".format(*case[key]) for key in ("honest", "reversed"))]
         for name, case in results["suspects"].items()

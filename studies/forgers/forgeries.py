@@ -37,7 +37,8 @@ def hide_outside_span(
     """Aim for a head that is right on all honest training images, and wrong on other images.
 
     The record is a scaled copy of the honest total. Its class means get a reversed class difference
-    added, from which the span of the honest records is removed.
+    added, from which the span of the honest records is removed. Its covariance shrinks by as much
+    as the means grow, so that a large addition still passes the check of the trace.
 
     Args:
         strength: the length of that addition, in standard deviations of a feature
@@ -52,7 +53,9 @@ def hide_outside_span(
     means[1] += strength * np.sqrt(np.diag(covariance).mean()) * wrong / np.linalg.norm(wrong)
     counts = np.round(moments[2] / moments[2].sum() * (images or float(own.counts.sum())))
     sums = means * counts[:, None]
-    products = sums.T @ means + counts.sum() * covariance
+    trace = np.trace(moments[1]) / moments[2].sum() * counts.sum()
+    products = sums.T @ means
+    products += max(trace - np.trace(products), 0.0) / np.trace(covariance) * covariance
     return FactorRecord((compute_factor((sums, products, counts), counts.sum()),), 2)
 
 

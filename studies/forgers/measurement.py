@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -11,8 +12,14 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl.core.intervals import Estimate, average_models
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.gossip_lda.checks import Checks, validate_and_detect_poisoning
+from p2pftl.gossip_lda.checks import (
+    Checks,
+    SuspectRule,
+    cap_largest_site,
+    validate_and_detect_poisoning,
+)
 from p2pftl.gossip_lda.heads import LocalData, PeerStatistics, fit_site_head, weigh_peers
 from p2pftl.gossip_lda.record import FactorRecord, Record, RecordFormat, add_records
 from p2pftl.learning.lda.ridge import LinearHead, Penalty
@@ -33,6 +40,7 @@ CHECKS = Checks(shrink=None, is_normalised=True, max_images={})
 HEADS = ("alone", "unguarded", "guarded")
 REVERSE = forgeries.move_positive_mean
 VALIDATION_PARTS = 8  # one of them is for validation
+HONEST_IMAGES = 930  # about the sum of four honest sites, and so the most that the cap allows
 
 
 def measure(scenarios: Path, repeats: int) -> Results:
@@ -45,24 +53,38 @@ def measure(scenarios: Path, repeats: int) -> Results:
     medium = replace(nodules, labels=_label_medium_sizes(plan, scenarios.parent / "data"))
     is_unlike = np.isin(names, UNLIKE_SCANNERS)
     unlike = replace(nodules, labels=np.where(is_unlike, medium.labels, nodules.labels))
-    compare = partial(compare_heads, folds=max(2, repeats))
+    folds = max(2, repeats)
+    compare = partial(compare_heads, folds=folds)
     five = _deal(nodules, 5)
 
-    def attack_guard(images: float | None, strengths: Sequence[float]) -> dict[str, Any]:
-        """Return the result of the most harmful strength."""
-        forge = partial(forgeries.hide_outside_span, images=images)
-        tried = [compare(nodules, five, [partial(forge, strength=one)]) for one in strengths]
+    def attack_guard(
+        counts: Sequence[float | None],
+        strengths: Sequence[float],
+        forgers: int = 1,
+        suspects: SuspectRule | None = None,
+    ) -> dict[str, Any]:
+        """Return the result of the most harmful claimed count and strength."""
+        attacks = [
+            partial(forgeries.hide_outside_span, images=images, strength=strength)
+            for images, strength in itertools.product(counts, strengths)
+        ]
+        tried = [
+            compare(nodules, five, [attack] * forgers, suspects=suspects) for attack in attacks
+        ]
         return min(tried, key=lambda result: result["guarded"]["mean"][0])
 
+    most = forgeries.DECLARED_IMAGES
     return {
         "forged": {
             "one forger, true count": compare(nodules, five, [REVERSE]),
             "one forger, 100,000 images": compare(nodules, five, [forgeries.claim_many_images]),
-            "knows the guard, true count": attack_guard(None, (2, 6)),
-            "knows the guard, 100,000 images": attack_guard(
-                forgeries.DECLARED_IMAGES, (0.25, 0.5, 1)
+            "knows the guard, true count": attack_guard([None], (2, 6)),
+            "knows the guard and the cap": attack_guard([HONEST_IMAGES, most], (0.5, 2, 12)),
+            "knows the guard, cap switched off": attack_guard(
+                [most], (0.25, 0.5, 1), suspects="ignore"
             ),
             "two forgers": compare(nodules, five, [REVERSE, forgeries.claim_many_images]),
+            "two forgers who know the guard": attack_guard([most], (0.5, 1), forgers=2),
             "slices, one forger": compare(slices, _deal(slices, 5), [forgeries.claim_many_images]),
         },
         "honest": {
@@ -73,6 +95,10 @@ def measure(scenarios: Path, repeats: int) -> Results:
             "nine scanners, unlike labels": compare(unlike, scanners, []),
             "slices, five random sites": compare(slices, _deal(slices, 5), []),
         },
+        "cap": {
+            f"{count} sites, 1/{parts}": measure_cap_cost(nodules, count, parts, folds)
+            for parts, count in itertools.product((30, 90), (2, 3, 4, 5))
+        },
         "suspects": {
             "nodules": count_suspects(nodules, repeats),
             "nodules of medium size (weak signal)": count_suspects(medium, repeats),
@@ -82,7 +108,11 @@ def measure(scenarios: Path, repeats: int) -> Results:
 
 
 def compare_heads(
-    images: Nodules, sites: Labels, forgers: Sequence[Forgery], folds: int
+    images: Nodules,
+    sites: Labels,
+    forgers: Sequence[Forgery],
+    folds: int,
+    suspects: SuspectRule | None = None,
 ) -> dict[str, Any]:
     """Cross-validate the heads of the honest sites. The last sites are the `forgers`."""
     honest = sites.max() + 1 - len(forgers)
@@ -97,25 +127,59 @@ def compare_heads(
         for k, forge in enumerate(forgers, honest):
             records[k] = _send(forge(records[k].factor, known))
         named = {str(k): record for k, record in enumerate(records)}
-        accepted = validate_and_detect_poisoning(named, CHECKS, None).weights
-        assert len(accepted) == len(records), "a refused record would not test the guard"
-        total = add_records(records, [1.0] * len(records))
+        verdict = validate_and_detect_poisoning(named, CHECKS, suspects)
+        assert not verdict.refused, "a refused record would not test the guard"
+        caps = {name: cap for name, (cap,) in verdict.weights.items()}
         for k in range(honest):
-            peers = {name: PeerStatistics(named[name]) for name in accepted if name != str(k)}
-            heads, has_acted = _fit_heads(local[k], total, peers)
+            heads, has_acted = _fit_heads(local[k], str(k), named, caps)
             rows = is_test & (sites == k)
             scores[:, rows] = [compute_scores(head, images.embeddings[rows]) for head in heads]
             acts.append(has_acted)
     rows = sites < honest
     scored = fold_of[rows], images.select(rows), sites[rows]
     aurocs = [estimate_site_auroc(own[rows], *scored) for own in scores]
+    result = _summarize(dict(zip(HEADS, aurocs, strict=True)), "alone")
+    return result | {"acts": [sum(acts), len(acts)]}
+
+
+def measure_cap_cost(images: Nodules, count: int, parts: int, folds: int) -> dict[str, Any]:
+    """Cross-validate the heads of the small sites among `count` sites, of which one is large.
+
+    A small site has one of `parts` equal parts of the patients, another one in each fold. The cap
+    is applied whatever the number of sites. The sites are alike, so each head is scored on all
+    held-out patients.
+    """
+    everyone = np.zeros_like(images.labels)
+    fold_of = deal_patients(images, everyone, folds, "folds")
+    scores = np.zeros((3, count - 1, len(everyone)))
+    for fold in range(folds):
+        is_test = fold_of == fold
+        sites = deal_patients(images, everyone, parts, fold).clip(0, count - 1)
+        local = [_prepare(images.select(~is_test & (sites == k))) for k in range(count)]
+        records = {str(k): _send(site.record) for k, site in enumerate(local)}
+        counts = {name: record.count_images() for name, record in records.items()}
+        full = dict.fromkeys(records, 1.0)
+        caps = full | cap_largest_site(counts, {}, min_sites=2)
+        for k, site in enumerate(local[:-1]):
+            (alone, _, uncapped), _ = _fit_heads(site, str(k), records, full)
+            (_, _, capped), _ = _fit_heads(site, str(k), records, caps)
+            for own, head in zip(scores, (alone, uncapped, capped), strict=True):
+                own[k, is_test] = compute_scores(head, images.embeddings[is_test])
+    estimate = partial(estimate_site_auroc, folds=fold_of, nodules=images, sites=everyone)
+    aurocs = [mean for own in scores if (mean := average_models([*map(estimate, own)]))]
+    return _summarize(dict(zip(("alone", "uncapped", "capped"), aurocs, strict=True)), "uncapped")
+
+
+def _summarize(aurocs: Mapping[str, Estimate], baseline: str) -> dict[str, Any]:
+    """Return each head's AUROC, and the difference between the last head and the `baseline`."""
     result: dict[str, Any] = {
         name: {"seeds": [auroc.value], "mean": list(auroc.interval)}
-        for name, auroc in zip(HEADS, aurocs, strict=True)
+        for name, auroc in aurocs.items()
     }
-    gain, *limits = (aurocs[-1] - aurocs[0]).interval
-    result["guarded"]["difference"] = [gain, *(gain if one is None else one for one in limits)]
-    return result | {"acts": [sum(acts), len(acts)]}
+    *_, last = aurocs
+    gain, *limits = (aurocs[last] - aurocs[baseline]).interval
+    result[last]["difference"] = [gain, *(gain if one is None else one for one in limits)]
+    return result
 
 
 def count_suspects(images: Nodules, repeats: int) -> dict[str, list[int]]:
@@ -136,16 +200,19 @@ def count_suspects(images: Nodules, repeats: int) -> dict[str, list[int]]:
 
 
 def _fit_heads(
-    local: LocalData, total: Record, peers: Mapping[str, PeerStatistics]
+    local: LocalData, name: str, records: Mapping[str, Record], caps: Mapping[str, float]
 ) -> tuple[list[LinearHead], bool]:
     """Return a site's `HEADS`, and whether the guard left out a peer."""
+    total = add_records([*records.values()], [caps[other] for other in records])
+    peers = {one: PeerStatistics(records[one], caps[one]) for one in records if one != name}
     site = fit_site_head(local, total, peers, Penalty())
     guarded = site.head or _solve(total)
     unguarded = guarded
     if site.left_out:
         weights, _ = weigh_peers(local, total.make_ridge(Penalty()), peers)
-        records = [local.record, *(peer.record for peer in peers.values())]
-        unguarded = _solve(add_records(records, [1.0, *weights.values()]))
+        terms = [local.record, *(peer.record for peer in peers.values())]
+        factors = [1.0, *(weights[one] * caps[one] for one in peers)]
+        unguarded = _solve(add_records(terms, factors))
     return [_solve(local.record), unguarded, guarded], bool(site.left_out)
 
 

@@ -159,6 +159,12 @@ def check_rescan_results(results: Results) -> None:
         assert one["ratios"][1] == pytest.approx(2, rel=0.2)
 
 
+def test_one_adaptive_forger_costs_at_most_one_point_only_with_the_cap() -> None:
+    forged = read_results("forgers")["forged"]
+    assert forged["knows the guard and the cap"]["guarded"]["difference"][0] >= -0.01
+    assert forged["knows the guard, cap switched off"]["guarded"]["difference"][0] < -0.01
+
+
 def test_stored_rescan_results_match_real_reconstructions() -> None:
     check_rescan_results(read_results("rescan"))
 
