@@ -19,7 +19,7 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import DataSource
 from p2pftl.hospital.admission import AdmittedSite
 from p2pftl.hospital.data_locations import check_data_locations
-from p2pftl.hospital.ledger.ledger_file import detect_restore, is_unused_copy
+from p2pftl.hospital.ledger.ledger_file import detect_restore
 from p2pftl.hospital.live_scenario import make_live_participant_factory
 from p2pftl.hospital.membership.cards import SiteCard
 from p2pftl.hospital.membership.records import FORMAT_VERSION
@@ -83,8 +83,7 @@ def check_site(admission: AdmittedSite, *, with_trial: bool = True) -> Iterator[
         "federation", f"signature, hashes, this site's keys and format {FORMAT_VERSION}"
     )
     if reason := detect_restore(site):
-        verdict = "note" if is_unused_copy(site) else "FAILED"
-        yield CheckResult("restore", f"{reason}; run p2pftl site confirm-restore", verdict)
+        yield CheckResult("restore", f"{reason}; run p2pftl site confirm-restore", "FAILED")
     yield CheckResult("disk", check_disk(admission))
     # Without a plan, as at a relay, the message size is estimated at 4 bytes per parameter.
     message_bytes = 4 * terms.outline.shared

@@ -33,19 +33,12 @@ def seal(
 ) -> int:
     """Show this site's patients and their privacy cost, and fix them as the cohort to share."""
     from p2pftl.hospital.consortium.experiments import find_experiment
-    from p2pftl.hospital.consortium.restore import end_hold
     from p2pftl.hospital.consortium.sealing import list_cohorts
-    from p2pftl.hospital.ledger.ledger_file import is_unused_copy
     from p2pftl.hospital.membership.site import open_site
     from p2pftl.hospital.privacy.cohort_checks import confirm_aliases
 
     target = find_experiment(open_site(folder), experiment)
     shown = _show_cohort(target, continuous=continuous, same_patients=same_patients)
-    if confirms_copy := is_unused_copy(target.site):
-        print_text(
-            "warning this site folder is a copy. By sealing you confirm that its original has"
-            " released nothing; otherwise run p2pftl site confirm-restore"
-        )
     if not yes:
         action = f"release these patients for {target.terms.name}"
         prompts.require_confirmation(action, "the cohort was not sealed")
@@ -53,8 +46,6 @@ def seal(
         confirm_aliases(target.site, shown.protected)
         list_cohorts(target, "seal")  # refuses a twin with two IDs that now share one budget
     _record_seal(target, shown)
-    if confirms_copy:
-        end_hold(target.site)
     return 0
 
 

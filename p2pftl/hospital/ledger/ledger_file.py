@@ -35,8 +35,6 @@ from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.hospital.ledger.restore_hold import (
     COPIED,
     add_missing_stamp,
-    delete_witness,
-    find_witness,
     hold_releases,
     make_hold_error,
     read_hold_reason,
@@ -107,10 +105,7 @@ DecisionKind = Literal[
 class Transaction:
     """A transaction on the ledger and its copy. Changes are discarded unless committed."""
 
-    def __init__(
-        self, site: SiteFiles, ledger: sqlite3.Connection, copy: sqlite3.Connection
-    ) -> None:
-        self._site = site
+    def __init__(self, ledger: sqlite3.Connection, copy: sqlite3.Connection) -> None:
         self._ledger = ledger
         self._copy = copy
         self._writes: list[tuple[str, list[Sequence[object]]]] = []
@@ -131,8 +126,6 @@ class Transaction:
 
     def write_decisions(self, kind: DecisionKind, values: Mapping[str, str]) -> None:
         """Add or replace decisions of one kind."""
-        if values and kind not in ("split", "members"):  # joining an experiment writes these
-            delete_witness(self._site)
         sql = """INSERT INTO decisions VALUES (?1, ?2, ?3)
             ON CONFLICT DO UPDATE SET value = ?3 WHERE value != ?3"""
         self.write(sql, [(kind, *item) for item in values.items()])
@@ -213,7 +206,7 @@ def open_transaction(site: SiteFiles, *, verify: bool = False) -> Iterator[Trans
             database.execute("PRAGMA synchronous = EXTRA")
             if database.execute("PRAGMA user_version").fetchone() == (0,):
                 database.executescript(_UPGRADE)
-        transaction = Transaction(site, *databases)
+        transaction = Transaction(*databases)
         _import_old_files(site, transaction)
         yield transaction
 
@@ -258,19 +251,6 @@ def detect_restore(site: SiteFiles) -> str:
         return read_hold_reason(site)
     with open_transaction(site):
         return read_hold_reason(site)
-
-
-def is_unused_copy(site: SiteFiles) -> bool:
-    """Return whether a held site is an unsealed plain copy of a site that was just created.
-
-    The first seal confirms such a copy. Its witness shows that it lacks no withdrawal or decline.
-    """
-    if find_witness(site) is None:
-        return False
-    if detect_restore(site) != COPIED or any(site.folder.glob(f"{CONSENTS_FOLDER}/*.seal")):
-        return False
-    with open_transaction(site) as ledger:
-        return not ledger.query("SELECT 1 FROM releases")
 
 
 def check_not_restored(site: SiteFiles) -> None:

@@ -1,7 +1,6 @@
 """Hold back all releases of a restored site, until its operator confirms what happened since.
 
     SITE/keys/site/original    the time at which the file system last changed the site's key file
-    SITE/keys/site/witness     names an empty file outside the site, see `create_witness`
     SITE/privacy/restored      exists while releases are held, and gives the reason
 
 No copying tool can set that time (ctime), so a copied folder is recognised even if the ledger's
@@ -10,18 +9,13 @@ copy was restored with it. `ledger_file` also starts a hold if the copy is newer
 
 from __future__ import annotations
 
-import os
-import time
-from contextlib import suppress
 from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.core.utils.cache_folder import get_cache_folder
 from p2pftl.hospital.ledger.site_files import SiteFiles
 
-WITNESS_SECONDS = 3600.0
 _HOLD_FILE = "privacy/restored"
 COPIED = "the site folder was restored, copied or moved, or its key got other permissions"
 
@@ -59,36 +53,6 @@ def make_hold_error(site: SiteFiles, reason: str) -> UsageError:
     problem = f"nothing is released, because {reason}"
     fix = "run p2pftl site confirm-restore"
     return UsageError(codes.SITE_RESTORED, problem, where=str(site.folder), fix=fix)
-
-
-def create_witness(site: SiteFiles) -> None:
-    """Create a file that exists only until a new site, or any copy of it, takes a decision.
-
-    It lies apart from the site and the ledger's copy. Losing it only costs a confirmation.
-    """
-    file = get_cache_folder() / f"new-site-{os.urandom(8).hex()}"
-    with suppress(OSError):
-        make_private_folder(file.parent)
-        file.touch()
-        write_atomically(site.secret_file.with_name("witness"), f"{file.stat().st_ctime_ns} {file}")
-
-
-def find_witness(site: SiteFiles) -> Path | None:
-    """Return the file of `create_witness`, unless it is gone, restored itself, or too old."""
-    with suppress(OSError, ValueError):
-        changed, _, name = site.secret_file.with_name("witness").read_text("utf-8").partition(" ")
-        status = os.stat(name)
-        is_recent = abs(time.time() - status.st_ctime) < WITNESS_SECONDS
-        if is_recent and status.st_ctime_ns == int(changed):
-            return Path(name)
-    return None
-
-
-def delete_witness(site: SiteFiles) -> None:
-    """Tell all copies of a site that they may lack a decision."""
-    if file := find_witness(site):
-        with suppress(OSError):  # a read-only cache must not prevent a withdrawal
-            file.unlink()
 
 
 def _find_stamp(site: SiteFiles) -> Path:

@@ -21,7 +21,7 @@ from p2pftl.core.events import SinkPolicy
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.hospital.connections import is_loopback
 from p2pftl.hospital.ledger.exclusions import open_cleaned_store
-from p2pftl.hospital.ledger.restore_hold import create_witness, mark_as_original
+from p2pftl.hospital.ledger.restore_hold import mark_as_original
 from p2pftl.hospital.ledger.site_files import SiteFiles
 from p2pftl.hospital.membership.cards import URL_PATTERN, ParticipantEntry, SiteCard
 from p2pftl.hospital.membership.certificates import (
@@ -422,7 +422,6 @@ def create_site(
         write_key_files(site.identity_file.parent, "site", PrivateKeys())
         write_identity(site.identity_file, site.config.name)
         mark_as_original(site)
-        create_witness(site)
         write_atomically(folder / SITE_FILE, text, mode=0o600, durable=True)
     except OSError as error:
         raise _refuse_unwritable(folder, error) from None

@@ -13,11 +13,9 @@ import pytest
 from p2pftl.core import codes, events
 from p2pftl.hospital.backup import write_backup
 from p2pftl.hospital.consortium.experiments import find_experiment
-from p2pftl.hospital.ledger import restore_hold
 from p2pftl.hospital.ledger.ledger_file import (
     detect_restore,
     get_xdg_state_home,
-    is_unused_copy,
     make_ledger_backup_folder,
 )
 from p2pftl.hospital.membership.consent import list_consents
@@ -280,28 +278,13 @@ def test_backup_guide_enters_withdrawal_decline_and_release(
     assert "23 patients spent up to 3" in describe_budget(experiment.site)
 
 
-@pytest.mark.parametrize(
-    "event", ["nothing", "withdrawal", "decline", "other machine", "restored home", "an hour"]
-)
-def test_seal_cannot_confirm_copy_that_may_lack_a_decision(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event: str
-) -> None:
-    cache = tmp_path / "own cache"
-    monkeypatch.setenv("P2PFTL_CACHE", str(cache))
-    site = make_site(tmp_path / "site")
-    back_up(tmp_path, "copy")
-    shutil.copytree(cache, tmp_path / "saved cache")
-    if event in ("withdrawal", "restored home"):
-        command(tmp_path, "site", "withdraw", "patient 1", "--in-advance")
-    if event == "restored home":
-        shutil.copytree(tmp_path / "saved cache", cache, dirs_exist_ok=True)
-    elif event == "decline":
-        declined = DeclinedExperiment(fingerprint=bytes(32), cards=())
-        DecisionStore(site.folder, "one").record_decline(declined)
-    elif event == "other machine":
-        shutil.rmtree(cache)
-    elif event == "an hour":
-        monkeypatch.setattr(restore_hold, "WITNESS_SECONDS", 0)
-    restore(tmp_path, is_new_machine=True)
-    assert detect_restore(site)
-    assert is_unused_copy(site) == (event == "nothing")
+def test_seal_does_not_confirm_copy_of_new_site(tmp_path: Path) -> None:
+    """The original may have released the same patients, and the ledger's copy is lost."""
+    (north,) = federate_and_seal(tmp_path, 1, **make_private(tmp_path))
+    back_up(north, "copy")
+    (seal,) = (north / "backup").rglob("*.seal")
+    seal.unlink()  # as if the copy was made before the first seal
+    restore(north, is_new_machine=True)
+    command(north, "site", "seal", "--yes")
+    run = p2pftl(north, "run", "../lung.federation", "--executor=local")
+    assert read_error(run).startswith(codes.SITE_RESTORED)
