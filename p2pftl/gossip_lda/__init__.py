@@ -41,6 +41,7 @@ Variants:
 
     private/         differential privacy: a second estimator, which clips and adds noise
     secure_sum.py    secure aggregation: a masked sum along a tree replaces steps 3 and 5
+                     (`contributor_flags.py` proves whose patients are in it)
     key_slices/      labels of whole studies: a second record competes with the mean of a study
     averaged.py      `knowledge: lda` with another method, whose server or tree averages the records
 

@@ -6,20 +6,20 @@ budget again. Instead, each patient belongs to at most one batch, which the ledg
 is sent. A twin that has released 40 patients and gains 10 releases only those 10. The head is
 computed from the sum of all batches.
 
-A secure sum has the form [class statistics | one flag for each twin]. A twin sets its flag if it
-adds patients. The roster cannot show that, because a twin that has declined adds only noise.
+A secure sum has the form [class statistics | one signed flag for each twin]. A twin sets its flag
+if it adds patients, see `contributor_flags`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from itertools import compress
 from typing import ClassVar, cast
 
 import numpy as np
 
 from p2pftl.core import events
 from p2pftl.core.params import Vector
+from p2pftl.gossip_lda.contributor_flags import SLOT_LENGTH, read_signed_flags, sign_flag
 from p2pftl.gossip_lda.estimator import Estimator
 from p2pftl.gossip_lda.heads import ALL_PEERS, PeersByBlock, split_peers
 from p2pftl.gossip_lda.install_heads import (
@@ -40,6 +40,12 @@ from p2pftl.twin.secure_aggregation.masking import (
 )
 from p2pftl.twin.twin import Twin
 
+STATISTICS_PURPOSE = "statistics"
+UNSIGNED_FLAGS = (
+    "its list of contributors is not signed by them (a member has altered it, or half of the sites"
+    " have left or renewed their keys since)"
+)
+
 
 class ClassStatisticsInput(SecureSumInput):
     """A twin's input to secure aggregation: the class statistics it has not shared yet."""
@@ -54,33 +60,36 @@ class ClassStatisticsInput(SecureSumInput):
         self._problems: dict[Roster, str] = {}  # of each checked total, "" if it is possible
 
     def get_vector_length(self, round: int) -> int:
-        return self.learner.record_format.size + len(self.twin.settings.everyone)
+        return self.learner.record_format.size + SLOT_LENGTH * len(self.twin.settings.everyone)
 
     def has_value(self) -> bool:
         return bool(find_releasable_images(self.twin).any())
 
-    def compute_value(self, noise_share: float) -> Values:
+    def compute_value(self, roster: Roster, noise_share: float) -> Values:
         self._rows = find_releasable_images(self.twin)
         values = compute_batch(self.twin, self._rows, noise_share)
         # Private statistics always fit the fixed-point range. Exact statistics that exceed it come
         # from a network that overflows, so they are replaced by zeros.
         twins = len(self.twin.settings.everyone)
         if not fits_fixed_point(values, twins):
-            return self.pack_value(np.zeros(0), is_member=False)
-        return self.pack_value(values, is_member=bool(self._rows.any()))
+            return self.pack_value(np.zeros(0), roster, STATISTICS_PURPOSE, is_member=False)
+        return self.pack_value(values, roster, STATISTICS_PURPOSE, is_member=bool(self._rows.any()))
 
-    def pack_value(self, values: Values, *, is_member: bool) -> Values:
+    def pack_value(
+        self, values: Values, roster: Roster, purpose: str, *, is_member: bool
+    ) -> Values:
         """Return the vector to mask: `values`, zeros for the remaining parts, and the flags."""
-        everyone = self.twin.settings.everyone
-        packed = np.zeros(self.get_vector_length(0))
-        packed[: len(values)] = values
-        packed[everyone.index(self.twin.name) - len(everyone)] = is_member
-        return packed
+        flags = sign_flag(is_member, roster, purpose, self.twin.settings.everyone, self.twin.keys)
+        zeros = np.zeros(self.get_vector_length(0) - len(values) - len(flags))
+        return np.concatenate((values, zeros, flags))
 
-    def list_members(self, total: Total) -> tuple[str, ...]:
+    def list_members(self, total: Total) -> tuple[str, ...] | None:
         everyone = self.twin.settings.everyone
-        flagged = compress(everyone, total.values[-len(everyone) :])
-        return tuple(name for name in flagged if name in total.roster.names)
+        return read_signed_flags(total, self.find_purpose(total), everyone, self.twin.keys.ring)
+
+    def find_purpose(self, total: Total) -> str:
+        """Return the purpose for which the flags of a total must be signed."""
+        return STATISTICS_PURPOSE
 
     def read_statistics(self, total: Total) -> Record:
         """Return the class statistics in a total."""
@@ -101,9 +110,10 @@ class ClassStatisticsInput(SecureSumInput):
         twin = self.twin
         if twin.settings.is_absent(twin.name, twin.get_round().number):
             return {}
-        contributors = {name for total in totals for name in self.list_members(total)}
+        # A total without a proven list must not show that a member has published nothing.
+        contributors = {name for total in totals for name in _list_possible_members(total)}
         totals = self._drop_impossible_totals(now, totals)
-        members = {name for total in totals for name in self.list_members(total)}
+        members = {name for total in totals for name in total.members or ()}
         batches = [self.read_statistics(total) for total in totals]
         summed = add_records(batches, [1.0] * len(batches)) if batches else None
         shared = install_shared_head(twin, get_estimator(twin), summed)
@@ -124,6 +134,8 @@ class ClassStatisticsInput(SecureSumInput):
         """Return why honest twins cannot have produced a secure sum's result, or "" if they can."""
         twin = self.twin
         roster = total.roster
+        if total.members is None:
+            return UNSIGNED_FLAGS
         if roster not in self._problems:
             shares = list_possible_noise_totals(roster, twin.settings.everyone, twin.keys.ring)
             record = self.read_statistics(total)
@@ -138,10 +150,14 @@ class ClassStatisticsInput(SecureSumInput):
             if problem := self.explain_invalid_sum(total):
                 number = total.roster.round + 1
                 refused.append(f"the total of round {number} is impossible: {problem}")
-        accepted = tuple(total for total in totals if not self._problems[total.roster])
-        members = {name for total in accepted for name in self.list_members(total)}
+        accepted = tuple(total for total in totals if not self.explain_invalid_sum(total))
+        members = {name for total in accepted for name in total.members or ()}
         report_validated_sums(twin, now, members, refused)
         return accepted
+
+
+def _list_possible_members(total: Total) -> tuple[str, ...]:
+    return total.roster.names if total.members is None else total.members
 
 
 def get_estimator(twin: Twin) -> Estimator:

@@ -52,7 +52,7 @@ class CountingSummand(SecureSumInput):
     def has_value(self) -> bool:
         return bool(self._find_rows().any())
 
-    def compute_value(self, noise_share: float) -> Values:
+    def compute_value(self, roster: Roster, noise_share: float) -> Values:
         values = np.zeros((len(self.twin.settings.everyone), self._batches))
         values[self._place] = self._find_rows()
         return values.ravel()
@@ -111,8 +111,8 @@ class SumLog:
         contributor, handle = twin.exchange.contributor, twin.handle
         answer, compute, computed = contributor.answer, contributor.summand.compute_value, []
 
-        def keep_value(noise_share: float) -> Values:
-            computed.append(compute(noise_share))
+        def keep_value(roster: Roster, noise_share: float) -> Values:
+            computed.append(compute(roster, noise_share))
             return computed[-1]
 
         def check_answer(now: float, roster: Roster) -> Words | None:

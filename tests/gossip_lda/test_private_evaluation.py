@@ -14,9 +14,10 @@ from p2pftl.core import events
 from p2pftl.core.score_histogram import build_score_histogram
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.contributor_flags import SLOT_LENGTH
 from p2pftl.gossip_lda.policy import LdaHead, Records
 from p2pftl.gossip_lda.private.estimator import PrivateEstimator
-from p2pftl.gossip_lda.private.evaluation import StatisticsAndScoresInput
+from p2pftl.gossip_lda.private.evaluation import SCORES_PURPOSE, StatisticsAndScoresInput
 from p2pftl.gossip_lda.private.statistics import fit_public_head
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.ledger import SimulatedLedger
@@ -238,6 +239,23 @@ def test_corrupted_secure_aggregation_input_gives_no_dp_evaluation_scores(
         assert (summed.members, max(charges)) == ((), PATIENTS - 1)
     else:
         assert summed.problem
+
+
+def test_member_cannot_forge_consent_of_another_site_to_test_scores(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pack = StatisticsAndScoresInput.pack_value
+
+    def forge_consent(self: Any, values: Any, roster: Any, purpose: str, **flag: bool) -> Any:
+        packed = pack(self, values, roster, purpose, **flag)
+        if (self.twin.name, purpose) == ("ct-02", SCORES_PURPOSE):
+            packed[-SLOT_LENGTH] += 1  # the flag of ct-04
+        return packed
+
+    monkeypatch.setattr(StatisticsAndScoresInput, "pack_value", forge_consent)
+    summed = get_common_scores(simulate(replace(make_sites(), consenting=NAMES[:3]), tmp_path))
+    assert summed.problem
+    assert not summed.members
 
 
 @pytest.mark.slow

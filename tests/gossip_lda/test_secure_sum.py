@@ -15,11 +15,13 @@ import torch
 from p2pftl.core import codes, events
 from p2pftl.data.cohort import Cohort
 from p2pftl.gossip_lda.calibration import BASIS_VALUES, CALIBRATION
+from p2pftl.gossip_lda.contributor_flags import SLOT_LENGTH
 from p2pftl.gossip_lda.estimator import Estimator
 from p2pftl.gossip_lda.exchange import RecordExchange
 from p2pftl.gossip_lda.policy import LdaHead, Records
 from p2pftl.gossip_lda.private import statistics as private
 from p2pftl.gossip_lda.private.estimator import PrivateEstimator
+from p2pftl.gossip_lda.secure_sum import ClassStatisticsInput
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.policies.pace import Synchronous
@@ -27,11 +29,12 @@ from p2pftl.policies.partners import NoPartners
 from p2pftl.reporting.results.lda_provenance import RecordTracker
 from p2pftl.topology.incidents import Crash, Join, Leave
 from p2pftl.topology.links import Link
-from p2pftl.topology.topologies import Ring, Star
+from p2pftl.topology.topologies import Line, Ring, Star
 from p2pftl.twin import io
 from p2pftl.twin.secure_aggregation.contributor import Contributor, Total
 from p2pftl.twin.secure_aggregation.masking import Roster, decode_total
 from p2pftl.twin.secure_aggregation.wire import SILENT
+from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.transport.messages import read_message_header
 from p2pftl.twin.twin import Twin
@@ -285,12 +288,66 @@ def test_twin_that_declines_during_a_sum_completes_it_but_is_no_member(
     roster = Roster(tuple((name, 0) for name in run.names))
     words: Any = [one.answer(0.0, roster) for one in (*others, leaver)]
     values: Any = decode_total(sum(words))
-    total = Total(roster, values.astype(np.float32))
+    others[0].store_sum_result(Total(roster, values.astype(np.float32)))
 
-    others[0].summand.apply_sums_to_model(0.0, (total,))
+    others[0].summand.apply_sums_to_model(0.0, others[0].state.totals)
     outputs = others[0].twin.handle(0.0, io.Stop())
     (checked,) = (one for one in outputs if isinstance(one, events.TotalsChecked))
     assert (tuple(checked.members), checked.refused) == (run.names[:-1], ())
+
+
+@pytest.mark.parametrize("forger", ["ct-01", "ct-04"], ids=["root", "leaf"])
+def test_member_that_cancels_flag_of_another_gets_total_refused(
+    forger: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compute = ClassStatisticsInput.compute_value
+
+    def cancel_flag(self: Any, *arguments: Any) -> Any:
+        values = compute(self, *arguments)
+        if self.twin.name == forger:
+            values[-3 * SLOT_LENGTH] -= 1  # of ct-02
+        return values
+
+    monkeypatch.setattr(ClassStatisticsInput, "compute_value", cancel_flag)
+    outcome = simulate(make_sites("both"), tmp_path)
+    checks = {event.twin: event for event in outcome.of(events.TotalsChecked)}
+    assert [(check.members, len(check.refused)) for check in checks.values()] == [({}, 1)] * 4
+    assert not any(event.silent for event in get_last(outcome).values())
+
+
+@pytest.mark.parametrize("attack", ["flag", "roster"])
+def test_inner_node_that_forwards_total_without_a_member_gets_it_refused(
+    attack: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = Contributor.store_sum_result
+
+    def omit_member(self: Contributor, total: Total) -> bool:
+        is_stored = store(self, total)
+        if self.twin.name == "ct-02":
+            values = total.values.copy()
+            values[-SLOT_LENGTH] = 0  # the flag of ct-05
+            members = total.roster.members[:-1] if attack == "roster" else total.roster.members
+            self.state = replace(self.state, totals=(Total(Roster(members), values),))
+        return is_stored
+
+    monkeypatch.setattr(Contributor, "store_sum_result", omit_member)
+    run = make_sites("both", Line(twins=5), rounds=1)
+    checks = {one.twin: one for one in simulate(run, tmp_path).of(events.TotalsChecked)}
+    assert (checks["ct-01"].members, len(checks["ct-01"].refused)) == ({}, 1)
+    assert tuple(checks["ct-04"].members) == run.names
+
+
+def test_members_of_stored_total_outlast_renewal_of_all_keys() -> None:
+    run = make_sites("both")
+    members = [enter_round(run(name), 0) for name in run.names]
+    roster = Roster(tuple((name, 0) for name in run.names))
+    words: Any = [one.answer(0.0, roster) for one in members]
+    values: Any = decode_total(sum(words))
+    members[0].store_sum_result(Total(roster, values.astype(np.float32)))
+    restarted = run("ct-01")
+    restarted.ledger = members[0].twin.ledger
+    restarted.keys = KeyStore.generate(run.names).get_keys("ct-01")
+    assert enter_round(restarted, 1).state.totals[0].members == run.names
 
 
 def test_secure_aggregation_is_not_rerun_without_departed_member(tmp_path: Path) -> None:

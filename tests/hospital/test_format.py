@@ -18,9 +18,10 @@ import pytest
 
 from p2pftl.core.utils.state_codec import join_byte_chunks, pack_state
 from p2pftl.data.sources.dicom import Dicom
+from p2pftl.gossip_lda.contributor_flags import sign_flag
 from p2pftl.gossip_lda.private import exchange
 from p2pftl.gossip_lda.record_store import HEAD_BYTES
-from p2pftl.gossip_lda.secure_sum import compute_batch, get_estimator
+from p2pftl.gossip_lda.secure_sum import STATISTICS_PURPOSE, compute_batch, get_estimator
 from p2pftl.hospital.holdout import list_site_samples
 from p2pftl.hospital.membership.cards import MemberList
 from p2pftl.hospital.membership.consent import Consent, list_settings
@@ -133,6 +134,7 @@ def test_protocol_matches_its_version(example: SimpleNamespace) -> None:
         "saved state": bytes(join_byte_chunks(pack_state((roster, np.arange(3.0))))),
         "signature": Signed.sign(DeclineNotice(site="a"), bytes(32), bytes(32)).signature,
         "masks": mask_values(np.arange(3.0), roster, keys, 0).tolist(),
+        "contributor flags": sign_flag(True, roster, STATISTICS_PURPOSE, "ab", keys).tolist(),
         "sum status": SecureSumSerializer("ab")
         .pack_status(TreeSumStatus(1, roster=roster))
         .tolist(),

@@ -4,7 +4,7 @@ With `privacy.evaluate`, the twins make exactly two sums. The first adds their c
 twin that holds its total scores its test patients with the public head, and offers a noisy
 histogram of the scores (`core.score_histogram`) for the second. Both sums have the form
 
-    [class statistics | histogram, noise variance | one flag for each twin],
+    [class statistics | histogram, noise variance | one signed flag for each twin],
 
 in which the parts of the other sum are 0. In the second sum, a flag shows consent.
 
@@ -32,14 +32,21 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.gossip_lda.features import embed_cohort
 from p2pftl.gossip_lda.private.checks import explain_invalid_histogram
 from p2pftl.gossip_lda.private.estimator import PrivateEstimator
-from p2pftl.gossip_lda.secure_sum import ClassStatisticsInput, get_estimator, record_release
+from p2pftl.gossip_lda.secure_sum import (
+    STATISTICS_PURPOSE,
+    UNSIGNED_FLAGS,
+    ClassStatisticsInput,
+    get_estimator,
+    record_release,
+)
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.learning.privacy.settings import RELEASED_TEST
 from p2pftl.twin.secure_aggregation.contributor import ContributorState, Total
-from p2pftl.twin.secure_aggregation.masking import Values, list_possible_noise_totals
+from p2pftl.twin.secure_aggregation.masking import Roster, Values, list_possible_noise_totals
 from p2pftl.twin.secure_aggregation.tree import TreeSum
 
 RELEASE_LENGTH = 2 * BINS + 1
+SCORES_PURPOSE = "test scores"
 
 
 class StatisticsAndScoresInput(ClassStatisticsInput):
@@ -60,9 +67,9 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
     def get_mask_derivation_context(self) -> bytes:
         return b"".join(hashlib.sha256(total.values.data).digest() for total in self._state.totals)
 
-    def compute_value(self, noise_share: float) -> Values:
+    def compute_value(self, roster: Roster, noise_share: float) -> Values:
         if not self._state.totals:
-            return super().compute_value(noise_share)
+            return super().compute_value(roster, noise_share)
         twin = self.twin
         current = twin.get_round()
         data = twin.get_data()
@@ -81,7 +88,10 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
             self._rows = twin.ledger.mask_unreleased_images(cohort)
         release = self.release_test_scores(total, cohort, self._rows, noise_share)
         values = np.pad(release, (self.learner.record_format.size, 0))
-        return self.pack_value(values, is_member=takes_part)
+        return self.pack_value(values, roster, SCORES_PURPOSE, is_member=takes_part)
+
+    def find_purpose(self, total: Total) -> str:
+        return SCORES_PURPOSE if self._holds_scores(total) else STATISTICS_PURPOSE
 
     def release_test_scores(
         self, total: Total, cohort: Cohort, rows: RowMask, noise_share: float
@@ -114,15 +124,16 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
         release = total.values[start : start + RELEASE_LENGTH].astype(np.float64)
         shares = list_possible_noise_totals(total.roster, everyone, twin.keys.ring)
         variances = self._estimator.list_noise_variances(shares)
+        problem = explain_invalid_histogram(release, variances)
         twin.emit(
             events.ScoresSummed(
                 t=now,
                 twin=twin.name,
                 round=twin.get_round().number,
-                members=self.list_members(total),
+                members=total.members or (),
                 histogram=tuple(map(tuple, release[:-1].reshape(2, BINS).round(3).tolist())),
                 noise=round(math.sqrt(abs(release[-1])), 4),
-                problem=explain_invalid_histogram(release, variances),
+                problem=UNSIGNED_FLAGS if total.members is None else problem,
             )
         )
 

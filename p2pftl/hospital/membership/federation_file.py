@@ -19,6 +19,7 @@ from pydantic import Field
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.gossip_lda.contributor_flags import SLOT_LENGTH
 from p2pftl.hospital.membership.cards import MemberList, Members, check_cards
 from p2pftl.hospital.membership.records import (
     FORMAT_VERSION,
@@ -111,7 +112,8 @@ class ScenarioSummary(StrictModel):
     @property
     def max_message_bytes(self) -> int:
         """Maximum message size: 8 bytes per value, plus header, signatures and encryption."""
-        return 8 * self.shared + (1 << 16)
+        flags = SLOT_LENGTH * len(self.receivers) if self.secure_sum else 0
+        return 8 * (self.shared + flags) + (1 << 16)
 
     def describe_cycle_trigger(self) -> str:
         """Describe how much new data a twin needs to start a cycle."""

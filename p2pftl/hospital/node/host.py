@@ -366,8 +366,7 @@ class Host:
         step.completed = peer.completed
         if self._batch_sum:
             state = self._batch_sum.contributor.state
-            list_members = self._batch_sum.summand.list_members
-            step.completed_sums = {total.roster: list_members(total) for total in state.totals}
+            step.completed_sums = {total.roster: total.members or () for total in state.totals}
             step.open_sum = state.open.roster.names if state.open else ()
             step.masked_round = state.answered + 1
         self._step = step

@@ -36,10 +36,16 @@ from p2pftl.twin.twin import Twin
 
 @dataclass(frozen=True)
 class Total:
-    """The result of a secure sum, with the list of twins that contributed."""
+    """The result of a secure sum, with the list of twins that contributed.
+
+    Attributes:
+        members: the twins whose data are in it, or None if that is not proven. Each twin works this
+            out once, when it stores the total, because the members' keys can change later.
+    """
 
     roster: Roster
     values: Vector
+    members: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True)
@@ -90,8 +96,8 @@ class SecureSumInput(ABC):
         """Whether differential privacy protects a total, however few sites add patients."""
         return False
 
-    def list_members(self, total: Total) -> tuple[str, ...]:
-        """Return the twins whose data are in a total."""
+    def list_members(self, total: Total) -> tuple[str, ...] | None:
+        """Return the twins whose data are in a new total, or None if that is not proven."""
         return total.roster.names
 
     def get_mask_derivation_context(self) -> bytes:
@@ -107,7 +113,7 @@ class SecureSumInput(ABC):
         """Return whether the twin has an input that no secure sum has used yet."""
 
     @abstractmethod
-    def compute_value(self, noise_share: float) -> Values:
+    def compute_value(self, roster: Roster, noise_share: float) -> Values:
         """Compute the twin's vector for the secure sum, with its share of any privacy noise."""
 
     @abstractmethod
@@ -190,7 +196,7 @@ class Contributor:
         subject = self.summand.get_mask_derivation_context()
         # Retry, because each sibling may release common patients first, so that the ledger refuses.
         for _ in self._list_siblings(roster):
-            values = self.summand.compute_value(noise_share)
+            values = self.summand.compute_value(roster, noise_share)
             contribution = Contribution(
                 roster, mask_values(values, roster, twin.keys, colluders, subject)
             )
@@ -213,6 +219,7 @@ class Contributor:
         earlier = state.totals if self.summand.is_cumulative else ()
         if any({*total.roster.members} & {*other.roster.members} for other in earlier):
             return False
+        total = replace(total, members=self.summand.list_members(total))
         totals = tuple(sorted((*earlier, total), key=lambda one: one.roster.key))
         is_closed = state.open is not None and state.open.roster == total.roster
         state = replace(state, received=self.twin.get_round().number)

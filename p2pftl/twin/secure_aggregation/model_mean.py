@@ -25,7 +25,7 @@ from p2pftl.core.params import (
 from p2pftl.learning.interfaces import CurrentData, PostprocessingTask
 from p2pftl.twin.lasting_values import find_lasting_ranges
 from p2pftl.twin.secure_aggregation.contributor import SecureSumInput, Total
-from p2pftl.twin.secure_aggregation.masking import Values, fits_fixed_point
+from p2pftl.twin.secure_aggregation.masking import Roster, Values, fits_fixed_point
 from p2pftl.twin.twin import Twin
 
 TAIL = 2  # number of values after the parameters: the sample count and the twin count
@@ -56,7 +56,7 @@ class ModelSummand(SecureSumInput):
         twins = len(self.twin.settings.everyone)
         return fits_fixed_point(extremes * current.training_samples, twins)
 
-    def compute_value(self, noise_share: float) -> Values:
+    def compute_value(self, roster: Roster, noise_share: float) -> Values:
         twin = self.twin
         twin.attendance.late_training = None  # a training must not be masked for a second sum
         samples = self.twin.get_round().training_samples

@@ -77,6 +77,15 @@ class KeyRing:
         return len({self.get_site(name) for name in names if name in self.public})
 
 
+def is_valid_signature(key: bytes, content: bytes, signature: bytes) -> bool:
+    """Return whether the owner of a public Ed25519 key made `signature` for `content`."""
+    try:
+        Ed25519PublicKey.from_public_bytes(key).verify(signature, content)
+    except InvalidSignature:
+        return False
+    return True
+
+
 class ParticipantKeys:
     """One participant's private keys, together with every participant's public keys."""
 
@@ -97,12 +106,8 @@ class ParticipantKeys:
 
     def is_signed_by(self, peer: str, content: bytes, signature: bytes) -> bool:
         """Return whether `peer` made `signature` for `content` in this run."""
-        key = Ed25519PublicKey.from_public_bytes(self.ring.public[peer].signing)
-        try:
-            key.verify(signature, self.ring.run_nonce + content)
-        except InvalidSignature:
-            return False
-        return True
+        key = self.ring.public[peer].signing
+        return is_valid_signature(key, self.ring.run_nonce + content, signature)
 
     def derive_pairwise_key(self, peer: str, context: bytes) -> bytes:
         """Derive 32 bytes that only this participant and `peer` know, the same at both ends.

@@ -156,9 +156,9 @@ def test_removing_federation_member_does_not_lower_dp_noise_share(
     contributor, shares = train(twin), []
     compute = contributor.summand.compute_value
 
-    def note_share(share: float) -> Values:
+    def note_share(roster: Roster, share: float) -> Values:
         shares.append(share)
-        return compute(share)
+        return compute(roster, share)
 
     monkeypatch.setattr(contributor.summand, "compute_value", note_share)
     contributor.answer(0.0, make_roster(1, 2, 3))
