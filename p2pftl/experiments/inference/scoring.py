@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import fields, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -28,6 +28,23 @@ class NonFiniteOutputError(ArithmeticError):
     """A network returned an infinite value or NaN."""
 
 
+class ModelScore(NamedTuple):
+    """The result of scoring a model on labelled data.
+
+    Attributes:
+        value: the leading metric of the model's task
+        evidence: whether the model beats chance
+        kind: "class", "labels", "values" or "masks", or "" if there are no `cases`
+        cases: the patient's number, the answer and the truth of each case, in the form that
+            `hospital.pacs.answer_scores.LabelledAnswer` gives for this kind
+    """
+
+    value: float | None
+    evidence: ChanceTestResult
+    kind: str = ""
+    cases: Sequence[tuple[int, Any, Any]] = ()
+
+
 def tabulate_model(
     model: TrainedModel, logits: Floats, labels: Integers, patients: Integers
 ) -> PredictionTable:
@@ -40,10 +57,8 @@ def tabulate_model(
     return PredictionTable.from_logits(logits[None], labels, patients, positive, model.threshold)
 
 
-def score_model(
-    model: TrainedModel, cohort: Any, samples: Sequence[Sample]
-) -> tuple[float | None, ChanceTestResult]:
-    """Return the leading metric of the model's task, and whether the model beats chance.
+def score_model(model: TrainedModel, cohort: Any, samples: Sequence[Sample]) -> ModelScore:
+    """Score a model by the leading metric of its task, and test whether it beats chance.
 
     A classifier decides by its threshold. The metric is None if it is undefined, or if an output
     of the network is not finite.
@@ -55,10 +70,11 @@ def score_model(
     patients = encode_keys_as_integers(sample.patient for sample in samples)
     measure = _score_classifier if model.is_classifier else _score_task
     try:
-        score, evidence = measure(model, cohort, patients)
+        found = measure(model, cohort, patients)
     except NonFiniteOutputError:
-        return None, ChanceTestResult("chance", "its outputs are not numbers")
-    return float(score) if score is not None and math.isfinite(score) else None, evidence
+        return ModelScore(None, ChanceTestResult("chance", "its outputs are not numbers"))
+    value = math.nan if found.value is None else float(found.value)
+    return found._replace(value=value if math.isfinite(value) else None)
 
 
 def restore_task(model: TrainedModel) -> Any:
@@ -103,9 +119,7 @@ def cache_network(model: TrainedModel) -> Callable[[Tensor], Tensor]:
     return predict
 
 
-def _score_classifier(
-    model: TrainedModel, cohort: Any, patients: Integers
-) -> tuple[float | None, ChanceTestResult]:
+def _score_classifier(model: TrainedModel, cohort: Any, patients: Integers) -> ModelScore:
     from p2pftl.learning.tasks.image_network import compute_case_predictions
 
     network = partial(run_network, model)
@@ -114,46 +128,46 @@ def _score_classifier(
     table = tabulate_model(model, logits, cohort.labels[rows], patients[rows])
     predicted = table.predicted_classes[0]
     evidence = chance.compare_classifier_to_chance(table.labels, predicted, table.patients)
+    names = np.array(model.data.classes)
+    cases = [*zip(table.patients, names[predicted], names[table.labels], strict=True)]
     key = model.task.metrics.leading.key
     if key not in TABLE_METRICS:  # only a custom task can compute its own metric
-        return restore_task(model).score(network, cohort).get(key), evidence
+        value = restore_task(model).score(network, cohort).get(key)
+        return ModelScore(value, evidence, "class", cases)
     estimate = table.estimate_metric(key)
-    return estimate.value if estimate else None, evidence
+    return ModelScore(estimate.value if estimate else None, evidence, "class", cases)
 
 
-def _score_task(
-    model: TrainedModel, cohort: Any, patients: Integers
-) -> tuple[float | None, ChanceTestResult]:
+def _score_task(model: TrainedModel, cohort: Any, patients: Integers) -> ModelScore:
     task = restore_task(model)
     # For tasks with answers, the test against chance needs the same outputs a second time.
     network = cache_network(model) if task.answer_kind else partial(run_network, model)
     scores = task.score(network, cohort)
-    evidence = _test_against_chance(task, network, cohort, patients, scores)
-    return scores.get(task.metrics.leading.key), evidence
-
-
-def _test_against_chance(
-    task: Any,
-    network: Callable[[Tensor], Tensor],
-    cohort: Any,
-    patients: Integers,
-    scores: Mapping[str, Any],
-) -> ChanceTestResult:
+    value = scores.get(task.metrics.leading.key)
     if "dice_by_patient" in scores:
-        return chance.compare_masks_to_chance(scores["dice_by_patient"], cohort, patients)
-    if task.answer_kind == "boxes":
-        return chance.compare_boxes_to_chance(
-            task.list_answers(network, cohort)[1], cohort, patients
-        )
+        own, trivial = chance.tabulate_dice(scores["dice_by_patient"], cohort)
+        known = np.isfinite(own)
+        rows = known.nonzero()[0]
+        evidence = chance.compare_dice_to_chance(own[known], trivial[known], patients[rows])
+        means = chance.average_dice(own, trivial)
+        return ModelScore(value, evidence, "masks", [(patients[k], *means[k]) for k in means])
+    if task.answer_kind == "boxes":  # no cases, because a site answers for whole series
+        detections = task.list_answers(network, cohort)[1]
+        return ModelScore(value, chance.compare_boxes_to_chance(detections, cohort, patients))
     if task.answer_kind == "labels":
         from p2pftl.learning.tasks.image_network import compute_case_predictions
 
         truth = cohort.targets[cohort.case_rows]
         logits = compute_case_predictions(network, cohort).double().numpy()
-        return chance.compare_multilabel_to_chance(truth, logits, patients[cohort.case_rows])
+        owners = patients[cohort.case_rows]
+        evidence = chance.compare_multilabel_to_chance(truth, logits, owners)
+        return ModelScore(value, evidence, "labels", [*zip(owners, logits, truth, strict=True)])
     if task.answer_kind == "values":
         rows = cohort.case_rows[np.isfinite(cohort.targets[cohort.case_rows, 0])]
         truth, estimates = task.list_answers(network, cohort)
-        return chance.compare_regression_to_chance(truth, estimates, patients[rows])
-    metric = task.metrics.leading
-    return chance.compare_score_to_chance(metric, scores.get(metric.key))
+        evidence = chance.compare_regression_to_chance(truth, estimates, patients[rows])
+        deviation = model.card["outputs"].get("deviation", 1.0)
+        answers = [(estimate, deviation) for estimate in estimates]
+        cases = [*zip(patients[rows], answers, truth, strict=True)]
+        return ModelScore(value, evidence, "values", cases)
+    return ModelScore(value, chance.compare_score_to_chance(task.metrics.leading, value))

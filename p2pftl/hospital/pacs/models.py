@@ -2,18 +2,19 @@
 
 A new model is promoted if it beats chance on the site's validation patients and scores no worse
 than the current serving model. The operator can instead pin a model or roll back. A model that was
-measured at chance level, on those patients or by later labels (see `watch`), is not served. Each
-experiment has models of its own.
+measured at chance level on those patients, or was stopped by later labels (see `watch`), is not
+served. Each experiment has models of its own.
 """
 
 from __future__ import annotations
 
+import json
 import sqlite3
 import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -23,6 +24,8 @@ from p2pftl.core.metrics import Metric
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import DataSource, Sample
 from p2pftl.hospital.pacs.answer_records import invalidate_unsent_pacs_results
+from p2pftl.hospital.pacs.answer_scores import LabelledAnswer
+from p2pftl.hospital.pacs.e_process import Validation, summarize_validation
 from p2pftl.hospital.pacs.model_files import (
     MAX_DEATHS,
     copy_model,
@@ -56,6 +59,9 @@ _ANSWERED_PATIENTS = f"""
 SELECT DISTINCT patient FROM predictions JOIN answers USING (uid)
 JOIN series ON key = answers.series
 WHERE {_OF_TWIN} AND answers.state = 'sent' AND created BETWEEN ? AND ?"""
+_HAS_ANSWERED = f"""
+SELECT 1 FROM predictions JOIN answers USING (uid) JOIN series ON key = answers.series
+WHERE {_OF_TWIN} AND model = ? LIMIT 1"""
 
 _offer_lock = threading.Lock()  # twins share the files of frozen layers
 
@@ -68,6 +74,7 @@ class ValidationScores:
         evidence, present_evidence: whether the new and the serving model beat chance. The latter is
             None if the serving model was not scored.
         mismatch: why the serving model has no score
+        validation: the scores of the new model that its later answers must reach
     """
 
     metric: Metric
@@ -76,6 +83,7 @@ class ValidationScores:
     present: float | None = None
     present_evidence: ChanceTestResult | None = None
     mismatch: str = ""
+    validation: Validation = field(default_factory=dict)
 
     @property
     def is_no_worse_than_serving_model(self) -> bool:
@@ -144,7 +152,7 @@ def get_serving_model(store: StudyStore, twin: str) -> tuple[str, bool]:
 
 
 def explain_promotion_blocker(store: StudyStore, twin: str, hash: str) -> str:
-    """Explain why a model has not been shown to beat chance, and suggest a fix.
+    """Explain why a model is stopped or has not been shown to beat chance, and suggest a fix.
 
     Returns "" if the model beats chance or has not been tested.
     """
@@ -158,7 +166,7 @@ def explain_promotion_blocker(store: StudyStore, twin: str, hash: str) -> str:
                 " removed those answers, so choose another model with p2pftl site pin HASH, if"
                 " need be after the twin has learnt from new studies"
             )
-        return f"is at chance by the later labels of {patients} ({stop['reason']}); {fix}"
+        return f"fails by the later labels of {patients} ({stop['reason']}); {fix}"
     row = _get_verdict(store, twin, hash)
     if row is None or row["verdict"] == "better":
         return ""
@@ -171,7 +179,7 @@ def explain_promotion_blocker(store: StudyStore, twin: str, hash: str) -> str:
 
 
 def is_at_chance(store: StudyStore, twin: str, hash: str) -> bool:
-    """Return whether a model was tested and scored no better than random guessing."""
+    """Return whether a model scored no better than guessing, or later labels have stopped it."""
     row = _get_verdict(store, twin, hash)
     return bool(_get_stop(store, twin, hash) or (row and row["verdict"] == "chance"))
 
@@ -179,6 +187,12 @@ def is_at_chance(store: StudyStore, twin: str, hash: str) -> bool:
 def list_stops(store: StudyStore, twin: str) -> list[sqlite3.Row]:
     """Return a twin's rows of the table `stops`, oldest first."""
     return store.query(f"SELECT * FROM stops WHERE {_OF_TWIN} ORDER BY rowid", twin)
+
+
+def read_validations(store: StudyStore, twin: str) -> dict[str, Validation]:
+    """Return the validation scores that each of a twin's models is held to, by hash."""
+    rows = store.query(f"SELECT hash, scores FROM validations WHERE {_OF_TWIN}", twin)
+    return {hash: json.loads(scores) for hash, scores in rows}
 
 
 def is_model_stored(store: StudyStore, twin: str, hash: str) -> bool:
@@ -228,8 +242,8 @@ def roll_back_model(store: StudyStore, twin: str) -> str:
         rows = [row for row in rows if not is_at_chance(store, twin, row["hash"])]
         if not rows or not is_model_stored(store, twin, rows[0]["hash"]):
             problem = (
-                f"{twin} has no previously served model to roll back to (deleted models and"
-                " models at chance level are excluded)"
+                f"{twin} has no previously served model to roll back to (models that are deleted,"
+                " stopped or at chance level are excluded)"
             )
             raise UsageError(codes.INVALID_OPTIONS, problem, fix="see p2pftl site models")
         store.query("DELETE FROM served WHERE place = ?", rows[0]["place"])
@@ -337,6 +351,10 @@ def _decide(
                 *(twin, hash, time.time(), round, scores.metric.title),
                 *(scores.new, scores.present, patients, is_promoted),
             )
+        # Validation patients who come after a model has begun to fail would lower the bar.
+        if not store.query(_HAS_ANSWERED, twin, hash):
+            sql = "REPLACE INTO validations VALUES (?, ?, ?, this_experiment())"
+            store.query(sql, twin, hash, json.dumps(scores.validation))
         if is_promoted:
             serve_model(store, twin, hash, is_pinned=False)
     # Log the decisions only after the commit.
@@ -408,18 +426,24 @@ def _score_models(
     with redact_exception_messages("scoring"):
         cohort = source.read(samples)
         new = score_model(model, cohort, samples)
+        names = tuple(model.data.classes) if new.kind == "labels" else ()
+        answers = [
+            LabelledAnswer(str(patient), "", 0.0, new.kind, answer, truth, names)
+            for patient, answer, truth in new.cases
+        ]
+        validation = summarize_validation(answers)
+        scores = ValidationScores(metric, new.value, new.evidence, validation=validation)
         if present is None or present == file:
-            return ValidationScores(metric, *new)
+            return scores
         try:
             rival = load_serving_model(twin, present, device)
         except P2pftlError as error:
-            return ValidationScores(metric, *new, mismatch=f"cannot be loaded ({error.code})")
+            return replace(scores, mismatch=f"cannot be loaded ({error.code})")
         if _describe_job(rival.card) != _describe_job(model.card):
-            return ValidationScores(
-                metric, *new, mismatch="is for other classes, inputs or another task"
-            )
+            return replace(scores, mismatch="is for other classes, inputs or another task")
         old = score_model(rival, cohort, samples)
-        return ValidationScores(metric, *new, *old, mismatch="has no defined score")
+        mismatch = "has no defined score"
+        return replace(scores, present=old.value, present_evidence=old.evidence, mismatch=mismatch)
 
 
 def _describe_job(card: ModelCard) -> list[object]:

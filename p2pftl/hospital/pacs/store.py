@@ -243,17 +243,24 @@ CREATE TABLE IF NOT EXISTS predictions (  -- what each answer said, to compare i
     masks TEXT NOT NULL,             -- keys of those masks
     experiment TEXT NOT NULL
 );
-CREATE TABLE IF NOT EXISTS stops (   -- models whose answers were at chance by later labels
+CREATE TABLE IF NOT EXISTS stops (   -- models that later labels have shown to fail
     twin TEXT NOT NULL,
     hash TEXT NOT NULL,
     stopped REAL NOT NULL,
-    first REAL NOT NULL,             -- when the first and the last of those answers were made
+    first REAL NOT NULL,             -- when the first and the last judged answer were made
     last REAL NOT NULL,
     patients INTEGER NOT NULL,
     reason TEXT NOT NULL,
     was_serving INTEGER NOT NULL,
     was_pinned INTEGER NOT NULL,
     experiment TEXT NOT NULL,
+    PRIMARY KEY (experiment, twin, hash)
+);
+CREATE TABLE IF NOT EXISTS contradictions (  -- when the wrong answers behind each stop were made
+    twin TEXT NOT NULL, hash TEXT NOT NULL, created REAL NOT NULL, experiment TEXT NOT NULL
+);
+CREATE TABLE IF NOT EXISTS validations (  -- JSON of each model's scores before it answered
+    twin TEXT NOT NULL, hash TEXT NOT NULL, scores TEXT NOT NULL, experiment TEXT NOT NULL,
     PRIMARY KEY (experiment, twin, hash)
 );
 CREATE TABLE IF NOT EXISTS models (

@@ -148,25 +148,27 @@ def compare_regression_to_chance(
     return _conclude(measured, float(gains.mean()), [_test_mean_gain(gains)], len(gains))
 
 
-def compare_masks_to_chance(
-    dice: Mapping[str, Sequence[float | None]], cohort: VolumeCohort, patients: Numbers
-) -> ChanceTestResult:
-    """Test whether a segmentation's Dice beats that of marking the whole volume or body.
+def tabulate_dice(
+    dice: Mapping[str, Sequence[float | None]], cohort: VolumeCohort
+) -> tuple[Floats, Floats]:
+    """Return a model's Dice (NaN if undefined) and the trivial Dice, [volumes, structures] each.
 
     Args:
         dice: structure -> value for each volume, None where it is undefined
     """
-    own, trivial = tabulate_dice(dice, cohort)
-    known = np.isfinite(own)
-    return compare_dice_to_chance(own[known], trivial[known], patients[known.nonzero()[0]])
-
-
-def tabulate_dice(
-    dice: Mapping[str, Sequence[float | None]], cohort: VolumeCohort
-) -> tuple[Floats, Floats]:
-    """Return a model's Dice (NaN if undefined) and the trivial Dice, [volumes, structures] each."""
     own = np.array([dice[name] for name in cohort.structures], np.float64).T
     return own, np.array([_score_trivial_masks(cohort, row) for row in range(len(cohort))])
+
+
+def average_dice(own: Floats, trivial: Floats) -> dict[int, tuple[float, float]]:
+    """Average both results of `tabulate_dice` for each volume in which a structure is present."""
+    # An absent structure has no Dice if the model is right, so it could count only against it.
+    known = np.isfinite(own) & (trivial > 0)
+    return {
+        row: (float(own[row, present].mean()), float(trivial[row, present].mean()))
+        for row, present in enumerate(known)
+        if present.any()
+    }
 
 
 def compare_dice_to_chance(own: Floats, trivial: Floats, patients: Numbers) -> ChanceTestResult:

@@ -105,9 +105,8 @@ def test_segmentation_must_beat_whole_body_mask_to_be_rated_above_chance(
     hu, mask = np.full((1, 1, 40), -1000, np.int16), np.zeros((1, 1, 40), np.uint8)
     hu[..., :4], mask[..., 0] = 0, 1  # the body has a Dice of 0.4
     cohort = VolumeCohort([hu] * 6, [mask] * 6, np.ones((6, 1), bool), (1, 1, 1), (0, 1), ("a",))
-    assert (
-        chance.compare_masks_to_chance({"a": [dice] * 6}, cohort, np.arange(6)).verdict == verdict
-    )
+    own, trivial = chance.tabulate_dice({"a": [dice] * 6}, cohort)
+    assert chance.compare_dice_to_chance(own[:, 0], trivial[:, 0], np.arange(6)).verdict == verdict
 
 
 @pytest.fixture

@@ -31,6 +31,7 @@ def models(folder: SiteFolder = DEFAULT_FOLDER, experiment: ExperimentName = Non
         get_serving_model,
         is_at_chance,
         is_model_stored,
+        list_stops,
     )
     from p2pftl.hospital.pacs.watch.history import read_labelled_answers, summarize_answers
     from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
@@ -49,10 +50,12 @@ def models(folder: SiteFolder = DEFAULT_FOLDER, experiment: ExperimentName = Non
             serving, is_pinned = get_serving_model(store, twin)
             why = explain_promotion_blocker(store, twin, hash)
             obstacles[twin] = why and f"{twin}: model {hash} {why}"
+            obstacle = "at chance" if is_at_chance(store, twin, hash) else "unproven"
+            is_stopped = any(stop["hash"] == hash for stop in list_stops(store, twin))
             states = {
                 "answers": hash == serving,
                 "pinned": hash == serving and is_pinned,
-                "at chance" if is_at_chance(store, twin, hash) else "unproven": why,
+                "stopped" if is_stopped else obstacle: why,
             }
             state = ", ".join(name for name, holds in states.items() if holds)
             score = "none" if row["score"] is None else f"{row['metric']} {row['score']:.4g}"
@@ -92,7 +95,7 @@ def pin(
 ) -> int:
     """Pin the model that produces PACS results.
 
-    A model that performs at chance level cannot be pinned. A running node switches immediately.
+    A model that is stopped or at chance level cannot be pinned. A running node switches at once.
     """
     from p2pftl.hospital.pacs.models import pin_model, roll_back_model, unpin_model
 

@@ -7,15 +7,15 @@ import math
 import sqlite3
 from collections.abc import Sequence
 from dataclasses import dataclass
+from statistics import fmean
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from p2pftl.data.sources.dicom import LESION_CLASSES
+from p2pftl.hospital.pacs.answer_scores import LabelledAnswer, keep_newest_per_patient
 from p2pftl.hospital.pacs.store import StudyStore
-from p2pftl.hospital.pacs.watch.windows import (
-    LabelledAnswer,
-    keep_newest_per_patient,
-    score_answers,
-)
+from p2pftl.reporting.results.chance import Floats
 
 SHOWN_PATIENTS = 40  # in each point of the chart
 MAX_POINTS = 60
@@ -71,20 +71,52 @@ def summarize_answers(answers: Sequence[LabelledAnswer]) -> AnswerHistory:
     if not answers:
         return AnswerHistory(0, "no sent answer has a label yet")
     size = min(len(answers), SHOWN_PATIENTS)
-    points = []
-    for end in reversed(range(len(answers), size - 1, -math.ceil(len(answers) / MAX_POINTS))):
-        found = score_answers(answers[end - size : end])
-        if found and found.trivial is not None:
-            time = answers[end - 1].created
-            points.append(ScorePoint(time, found.metric, found.score, found.trivial))
-    newest = score_answers(answers[-size:])
-    score = newest.describe() if newest else "the labels are too alike for a score"
+    ends = reversed(range(len(answers), size - 1, -math.ceil(len(answers) / MAX_POINTS)))
+    points = [
+        ScorePoint(answers[end - 1].created, *found)
+        for end in ends
+        if (found := _measure(answers[end - size : end]))
+    ]
+    score = "the labels are too alike for a score"
+    if newest := _measure(answers[-size:]):
+        metric, value, trivial = newest
+        score = f"{metric} {value:.3g} against {trivial:.3g} by chance"
     summary = f"{score}, for the last {size} of {len(answers):,} patients with a later label"
     return AnswerHistory(len(answers), summary, tuple(points))
 
 
-def _pair_with_label(row: sqlite3.Row) -> tuple[Any, Any] | None:
-    """Return `answer` and `truth` of a `LabelledAnswer`, or None if the truth is unknown."""
+def _measure(answers: Sequence[LabelledAnswer]) -> tuple[str, float, float] | None:
+    """Return a metric's title, its value and that of a trivial prediction, or None if undefined."""
+    kind = answers[0].kind
+    truth = np.array([one.truth for one in answers])
+    given = np.array([one.answer for one in answers])
+    if kind == "masks":
+        return "Dice", given.mean(), truth.mean()
+    if kind == "values":
+        trivial = np.abs(np.median(truth) - truth).mean()
+        return "absolute error", np.abs(given[:, 0] - truth).mean(), trivial
+    if kind == "class":
+        recalls = [np.mean(given[truth == name] == name) for name in np.unique(truth)]
+        return ("balanced accuracy", fmean(recalls), 1 / len(recalls)) if len(recalls) > 1 else None
+    return _measure_auroc(truth, given)
+
+
+def _measure_auroc(truth: Floats, probabilities: Floats) -> tuple[str, float, float] | None:
+    from scipy.stats import mannwhitneyu
+
+    areas = []
+    weights = []  # inverse variances under chance, so that a rare label adds little noise
+    for own, scores in zip(truth.T, probabilities.T, strict=True):
+        positive = scores[own == 1]
+        negative = scores[own == 0]
+        if pairs := len(positive) * len(negative):
+            areas.append(mannwhitneyu(positive, negative, method="asymptotic").statistic / pairs)
+            weights.append(12 * pairs / (len(positive) + len(negative) + 1))
+    return ("weighted AUROC", fmean(areas, weights), 0.5) if areas else None
+
+
+def _pair_with_label(row: sqlite3.Row) -> tuple[Any, ...] | None:
+    """Return the fields of a `LabelledAnswer` from `answer` on, or None if the truth is unknown."""
     content = json.loads(row["content"])
     if row["kind"] == "masks":
         return (content["dice"], content["trivial"]) if content else None
@@ -94,6 +126,7 @@ def _pair_with_label(row: sqlite3.Row) -> tuple[Any, Any] | None:
     if row["kind"] == "boxes":
         return [content["score"]], [float(cells["label"] == LESION_CLASSES[1])]
     if row["kind"] == "labels":
-        return [*content.values()], [float(cells.get(name) or "nan") for name in content]
+        truth = [float(cells.get(name) or "nan") for name in content]
+        return [*content.values()], truth, tuple(content)
     value = cells.get(content["target"])
     return ((content["estimate"], content["deviation"]), float(value)) if value else None

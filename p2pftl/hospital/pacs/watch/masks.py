@@ -13,8 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.data.cohort import DataSource
@@ -31,7 +29,7 @@ from p2pftl.hospital.pacs.training_data import (
     select_series,
 )
 from p2pftl.learning.config import DeviceChoice
-from p2pftl.reporting.results.chance import tabulate_dice
+from p2pftl.reporting.results.chance import average_dice, tabulate_dice
 from p2pftl.simulation.interfaces import TorchProcessRunner
 
 _SEGMENTED = """
@@ -85,9 +83,5 @@ def _score(
         source = replace(source, manifest=str(Path(own, "series.csv")))
         cohort = source.read(list_series(source, twin, [series], seed=0).samples)
         scores = restore_task(model).score(partial(run_network, model), cohort)
-        dice, trivial = tabulate_dice(scores["dice_by_patient"], cohort)
-    # An absent structure has no Dice if the model is right, so it could count only against it.
-    known = np.isfinite(dice) & (trivial > 0)
-    if not known.any():
-        return {}
-    return {"dice": float(dice[known].mean()), "trivial": float(trivial[known].mean())}
+        means = average_dice(*tabulate_dice(scores["dice_by_patient"], cohort))
+    return dict(zip(("dice", "trivial"), means[0], strict=True)) if means else {}

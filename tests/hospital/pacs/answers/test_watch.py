@@ -1,4 +1,4 @@
-"""Sent answers are compared with later labels, and a model at chance stops."""
+"""Sent answers are compared with later labels, and a failing model stops."""
 
 from __future__ import annotations
 
@@ -6,15 +6,16 @@ import json
 import operator
 from collections.abc import Callable, Iterable
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 from pydicom import dcmread
 
 from p2pftl.core.errors import UsageError
 from p2pftl.data.sources.boxes import DicomBoxes
+from p2pftl.hospital.pacs.answer_scores import LabelledAnswer, score_answers
 from p2pftl.hospital.pacs.intake.labels import LabelWatcher
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
 from p2pftl.hospital.pacs.models import (
@@ -22,6 +23,7 @@ from p2pftl.hospital.pacs.models import (
     get_serving_model,
     is_at_chance,
     pin_model,
+    read_validations,
     serve_model,
 )
 from p2pftl.hospital.pacs.site_link import LiveScannerLink
@@ -30,7 +32,6 @@ from p2pftl.hospital.pacs.training_data import select_series
 from p2pftl.hospital.pacs.watch.history import read_labelled_answers, summarize_answers
 from p2pftl.hospital.pacs.watch.masks import score_new_masks
 from p2pftl.hospital.pacs.watch.stops import AnswerWatch
-from p2pftl.hospital.pacs.watch.windows import LabelledAnswer, find_failing_window
 from tests.support.hospital.answering import (
     TWIN,
     LoggedStore,
@@ -45,36 +46,18 @@ from tests.support.hospital.pacs_studies import ANSWERS, make_mask, make_series,
 from tests.support.hospital.site_link import add_to_cohort, read_keys, run_cycle
 
 Models = Callable[[str], Trained]
-KINDS = ("class", "labels", "values", "masks")
 
 
-def draw_answers(
-    kind: str, signals: Iterable[float], seed: int = 0, prevalence: float = 0.5
-) -> list[LabelledAnswer]:
-    """Draw one answer for each signal: 0 is chance, and 0.7 an accuracy of 0.76."""
-    random = np.random.default_rng(seed)
-    answers = []
-    for k, signal in enumerate(signals):
-        truth = int(random.random() < prevalence)
-        score = signal * (2 * truth - 1) + random.normal()
-        value = random.normal()
-        pairs: dict[str, tuple[Any, Any]] = {
-            "class": ("ab"[int(score > 0)], "ab"[truth]),
-            "labels": ([score, 0.5], [truth, np.nan]),
-            "values": ((signal * value + 0.45 * random.normal(), 1.0), value),
-            "masks": (signal * random.random(), 0.02),
-        }
-        answers.append(LabelledAnswer(f"{k}", "model", k, kind, *pairs[kind]))
-    return answers
-
-
-def find_stop(answers: list[LabelledAnswer], step: int = 5) -> int | None:
-    looks = range(step, len(answers) + 1, step)
-    return next((end for end in looks if find_failing_window(answers[:end])), None)
+def store_validation(store: StudyStore, model: str) -> None:
+    """Record that a model was right for 45 of 50 validation patients of each class."""
+    scores = dict.fromkeys(("recall of 'a'", "recall of 'b'", "AUROC"), (45, 50))
+    sql = "REPLACE INTO validations VALUES (?, ?, ?, this_experiment())"
+    store.query(sql, TWIN, model, json.dumps(scores))
 
 
 def send(store: StudyStore, model: str, numbers: Iterable[int]) -> None:
     with store.transaction():
+        store_validation(store, model)
         for k in numbers:
             key = f"{k}"
             row = key, f"study{k}", f"patient{k}", TWIN
@@ -100,37 +83,6 @@ def label(site: LoggedStore, numbers: Iterable[int], *, agrees: bool) -> tuple[s
 def model(logged_store: LoggedStore, trained: Models) -> Trained:
     logged_store.serve(trained("classifier"))
     return trained("classifier")
-
-
-@pytest.mark.parametrize("kind", KINDS)
-def test_model_survives_repeated_looks_while_good_and_stops_once_it_guesses(kind: str) -> None:
-    stop = find_stop(draw_answers(kind, [0.7] * 1000 + [0.0] * 200), step=10)
-    assert stop is not None
-    assert stop > 1000
-
-
-@pytest.mark.parametrize("prevalence", [0.0, 0.05, 1.0])
-def test_good_classifier_survives_rare_class_and_batches_of_one_class(prevalence: float) -> None:
-    answers = draw_answers("class", [0.7] * 500, prevalence=prevalence)
-    assert find_stop(answers) is None
-    assert find_stop(sorted(answers, key=lambda one: one.truth)) is None
-
-
-def test_good_regression_survives_batch_of_similar_patients() -> None:
-    answers = draw_answers("values", [0.7] * 500)
-    assert find_stop([one for one in answers if abs(one.truth) < 0.3]) is None
-
-
-@pytest.mark.parametrize("prevalence", [0.5, 1.0])
-def test_classifier_that_always_names_one_class_stops(prevalence: float) -> None:
-    answers = draw_answers("class", [0.0] * 40, prevalence=prevalence)
-    assert find_failing_window([one._replace(answer="a") for one in answers])
-
-
-def test_many_wrong_answers_for_one_patient_count_once() -> None:
-    answers = draw_answers("class", [-9.0] * 60)
-    assert find_stop(answers) == 20
-    assert find_stop([one._replace(patient="same") for one in answers]) is None
 
 
 def test_contradicted_pinned_model_stops_until_labels_are_corrected(
@@ -191,6 +143,60 @@ def test_stop_outlasts_withdrawals_deleted_labels_and_new_offers(
     assert label(logged_store, range(60, 119), agrees=False) == (successor.hash, True)
 
 
+def test_missed_rare_class_stops_model_until_its_labels_are_corrected_and_not_if_deleted(
+    logged_store: LoggedStore, model: Trained
+) -> None:
+    store = logged_store.store
+    send(store, model.hash, range(400))
+    healthy = range(0, 400, 2)  # the model has named the class "a" for all of them
+    missed = healthy[100::10]
+    assert label(logged_store, {*healthy} - {*missed}, agrees=True)[0] == model.hash
+    assert label(logged_store, missed, agrees=False)[0] == ""
+    assert "recall of 'b' is 0.00 for the last 10 patients" in logged_store.lines[-1]
+    for k in missed:
+        store.query("DELETE FROM labels WHERE key = ?", f"{k}")
+    assert label(logged_store, [], agrees=True)[0] == ""
+    assert label(logged_store, missed, agrees=True)[0] == model.hash
+
+
+def test_deleting_the_good_record_of_an_unvalidated_model_lifts_no_stop(
+    logged_store: LoggedStore, model: Trained
+) -> None:
+    store = logged_store.store
+    send(store, model.hash, range(260))
+    store.query("DELETE FROM validations")
+    label(logged_store, [*range(200), *range(200, 260, 3)], agrees=True)
+    assert label(logged_store, [k for k in range(200, 260) if k % 3 != 2], agrees=False)[0] == ""
+    store.query("DELETE FROM labels WHERE CAST(key AS INTEGER) < 200")
+    assert label(logged_store, [], agrees=True)[0] == ""
+
+
+@pytest.mark.parametrize(("value", "named"), [(1e-30, "lesion"), (1.0, "clear")])
+def test_validation_recall_is_measured_at_threshold_of_the_answers(
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, value: float, named: str
+) -> None:
+    threshold = {"value": value, "positive": 1, "rule": "fixed"}
+    model = trained("classifier").change(tmp_path, threshold=threshold)
+    logged_store.serve(model)
+    logged_store.receive("key", write_images(tmp_path / "images"))
+    assert read_values(dcmread(*answer_all(logged_store)))["Class"] == named
+    validation = read_validations(logged_store.store, TWIN)[model.hash]
+    for name in ("clear", "lesion"):
+        assert validation[f"recall of '{name}'"] == [4 if name == named else 0, 4]
+
+
+@pytest.mark.parametrize("has_answered", [False, True])
+def test_more_validation_patients_change_the_bar_only_until_a_model_answers(
+    logged_store: LoggedStore, trained: Models, has_answered: bool
+) -> None:
+    model = trained("classifier")
+    logged_store.offer(replace(model, samples=()))
+    send(logged_store.store, model.hash, range(has_answered))
+    before = read_validations(logged_store.store, TWIN)
+    logged_store.offer(model)
+    assert (read_validations(logged_store.store, TWIN) == before) == has_answered
+
+
 def test_stop_by_later_labels_changes_nothing_that_sealed_twin_sees(
     logged_store: LoggedStore, model: Trained
 ) -> None:
@@ -228,11 +234,11 @@ def test_earlier_model_that_shares_a_failure_is_stopped_and_lifted_with_its_succ
     logged_store: LoggedStore, model: Trained
 ) -> None:
     store = logged_store.store
-    send(store, "earlier", range(14))
-    send(store, model.hash, range(14, 20))
-    assert label(logged_store, range(20), agrees=False) == ("", False)
+    send(store, "earlier", range(8))
+    send(store, model.hash, range(8, 16))
+    assert label(logged_store, range(16), agrees=False) == ("", False)
     assert is_at_chance(store, TWIN, "earlier")
-    assert label(logged_store, range(20), agrees=True)[0] == model.hash
+    assert label(logged_store, range(16), agrees=True)[0] == model.hash
     assert not is_at_chance(store, TWIN, "earlier")
 
 
@@ -265,6 +271,9 @@ def test_watch_reads_the_values_that_were_sent(
     else:
         assert found.answer == pytest.approx([sent["p(a)"], sent["p(b)"]], 1e-3)
         assert found.truth == [1, 0]
+    other = {"classifier": "lesion", "regression": 200.0, "multilabel": [0, 1]}[kind]
+    later = score_answers([found, found._replace(patient="other", truth=other)])
+    assert later.keys() == read_validations(store, TWIN)[found.model].keys()
 
 
 @pytest.mark.slow
@@ -290,6 +299,8 @@ def test_sent_segmentation_is_scored_while_it_has_a_mask(
         bench.work()
     (found,) = score()
     assert 0 < found.truth < found.answer <= 1
+    ((title, (total, count)),) = read_validations(store, TWIN)[found.model].items()
+    assert total / count == pytest.approx(score_answers([found])[title].values[0], abs=0.3)
     store.query("DELETE FROM masks")
     assert not score()
 
