@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -96,6 +96,7 @@ class FlatModule:
     """
 
     is_private = False
+    _is_isolated = False
 
     def __init__(
         self,
@@ -174,7 +175,7 @@ class FlatModule:
             values = attach_covariates(values.float(), covariates)
             return self.module.forward_groups(values, head, head + 1)
         layers = self.tail if depth and self.tail else self.module
-        with autocast_compute(self.compute), self._isolate(layers):
+        with autocast_compute(self.compute), self.isolate_state():
             outputs: Any = layers(values)
         outputs = outputs if depth or self._select is None else self._select(outputs)
         if self.compute.precision != "bf16":
@@ -335,8 +336,21 @@ class FlatModule:
         """Freeze the whole model: evaluation mode, no gradients."""
         self.set_trainable(())
 
-    def _isolate(self, layers: nn.Module) -> AbstractContextManager[None]:
-        return discard_state_changes(layers) if self.is_private else nullcontext()
+    @contextmanager
+    def isolate_state(self) -> Iterator[None]:
+        """Under privacy, undo the changes that a user's network makes to itself within the block.
+
+        Only the outermost block does so, so that it can also include a backward pass.
+        """
+        if self._is_isolated or not self.is_private or isinstance(self.module, GroupedNetwork):
+            yield
+            return
+        self._is_isolated = True
+        try:
+            with discard_state_changes(self.module):
+                yield
+        finally:
+            self._is_isolated = False
 
     def _bind_in_place(self) -> None:
         """Turn the module's tensors and gradients into views of two new flat tensors.

@@ -3,73 +3,96 @@
 Differential privacy clips each patient's contribution. That bounds a patient's influence only if
 the other patients' contributions stay the same. A network that remembers its inputs, for example
 in a running mean that it also updates in evaluation mode, would break the bound. Under privacy,
-each forward pass therefore works on a copy of the network's state, which is then discarded.
+the network's state is therefore saved before each pass, and restored after it.
 
-State outside the network, such as a global variable or a file, is not covered.
+Every object is restored in place. A copy would not do, because hooks and lists of parameters still
+refer to the original. State outside the network, such as a global variable, is not covered.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import logging
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
+import numpy as np
+import torch
 from torch import Tensor, nn
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 
-_REGISTRIES = frozenset(vars(nn.Module()))  # of every module's tensors, children and hooks
+_SHARED_WITH_PROCESS = (type, ModuleType, FunctionType, MethodType, logging.Logger)
 
 
 @contextmanager
 def discard_state_changes(network: nn.Module) -> Iterator[None]:
-    """Give a network copies of its attributes, buffers and parameters within the context.
-
-    Gradients flow through the copies to the original parameters.
+    """Undo all changes to a network's attributes, buffers and parameters at the end of the block.
 
     Raises:
-        ScenarioError: E167 if an attribute cannot be copied
+        ScenarioError: E167 if an attribute has a state that cannot be restored
     """
-    modules = list(network.modules())
-    originals = [vars(module) for module in modules]
-    for module, state in zip(modules, _copy_states(modules), strict=True):
-        module.__dict__ = state
-    try:
+    with ExitStack() as undo:
+        seen = set()
+        pending: list[Any] = [network]
+        while pending:
+            value = pending.pop()
+            if id(value) not in seen and not isinstance(value, _SHARED_WITH_PROCESS):
+                seen.add(id(value))
+                pending += _save_state(value, undo)
         yield
-    finally:
-        for module, state in zip(modules, originals, strict=True):
-            module.__dict__ = state
 
 
-def _copy_states(modules: Sequence[nn.Module]) -> list[dict[str, Any]]:
-    """Return a copy of each module's attributes, which still refers to the same modules."""
-    # `deepcopy` looks objects up here first. On its own, it would copy the whole parameter vector
-    # for a view into it, and refuse a tensor that has a gradient function.
-    copies: dict[int, Any] = {id(module): module for module in modules}
-    for module in modules:
-        for value in (*module.buffers(recurse=False), *vars(module).values()):
-            if isinstance(value, Tensor):
-                copies[id(value)] = value.detach().clone()
-        for value in module.parameters(recurse=False):
-            copies[id(value)] = value.clone()
-    return [
-        {name: _copy_attribute(name, value, copies) for name, value in vars(module).items()}
-        for module in modules
-    ]
+def _save_state(value: Any, undo: ExitStack) -> list[Any]:
+    """Add the restoration of one object to `undo`, and return the objects that it refers to."""
+    match value:
+        case Tensor():
+            undo.callback(_restore_tensor, value, value.data, value.data.clone())
+        case np.ndarray() if value.flags.writeable:
+            undo.callback(np.copyto, value, value.copy())
+        case dict() | set():
+            undo.callback(_refill, value, copy.copy(value))
+            return [*value.values()] if isinstance(value, dict) else []
+        case list() | deque():
+            undo.callback(_refill, value, [*value])
+            return [*value]
+        case tuple():
+            return [*value]
+        case _ if hasattr(value, "__dict__"):
+            return [vars(value)]
+        case _:
+            _check_is_plain_value(value)
+    return []
 
 
-def _copy_attribute(name: str, value: Any, copies: dict[int, Any]) -> Any:
-    if name in _REGISTRIES and isinstance(value, dict):  # hooks must stay the same objects
-        return type(value)((key, copies.get(id(item), item)) for key, item in value.items())
-    try:
-        return copy.deepcopy(value, copies)
-    except (TypeError, RuntimeError, copy.Error):
-        raise ScenarioError(
-            codes.DP_UNSUPPORTED_NETWORK,
-            f"the network's attribute {name} cannot be copied, so it could carry data from one"
-            " patient to the next",
-            where="privacy",
-            fix="remove the attribute, or give it a value that copy.deepcopy accepts",
-        ) from None
+def _restore_tensor(tensor: Tensor, storage: Tensor, saved: Tensor) -> None:
+    if storage.layout != torch.strided or not storage.equal(saved):
+        storage.copy_(saved)
+    tensor.data = storage
+
+
+def _refill(container: Any, saved: Any) -> None:
+    container.clear()
+    if isinstance(container, dict | set):
+        container.update(saved)
+    else:
+        container.extend(saved)
+
+
+def _check_is_plain_value(value: object) -> None:
+    """Raise E167 for an object with a hidden state, such as an iterator or a random generator."""
+    with suppress(TypeError, RuntimeError, copy.Error):
+        duplicate = copy.copy(value)
+        if duplicate is value or np.all(duplicate == value):
+            return
+    raise ScenarioError(
+        codes.DP_UNSUPPORTED_NETWORK,
+        f"the network holds a {type(value).__name__}, whose state cannot be restored, so it could"
+        " carry data from one patient to the next",
+        where="privacy",
+        fix="keep only tensors, modules and plain Python values in the network's attributes",
+    )

@@ -28,6 +28,7 @@ import math
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -274,6 +275,9 @@ class PrivacyUnitGradients:
         self._source = source
         self.size = sum(parameter.numel() for parameter in parameters.values())
         self.uses_vmap = isinstance(network, FlatModule)
+        self._isolate_state = (
+            network.isolate_state if isinstance(network, FlatModule) else nullcontext
+        )
 
     def iterate_gradient_chunks(self, units: Sequence[Unit]) -> Iterator[tuple[Tensor, float]]:
         """Yield chunks of per-patient or per-image gradients, with each chunk's total loss."""
@@ -300,11 +304,13 @@ class PrivacyUnitGradients:
         gradient = torch.zeros(self.size, device=self._network.device)
         total = 0.0
         for part in np.array_split(unit, math.ceil(len(unit) / self._batch)):
-            loss = self._compute_loss(self._make_batch(part.tolist())) * len(part)
-            total += float(loss.detach())
-            if loss.requires_grad:
-                parts = torch.autograd.grad(loss, parameters, materialize_grads=True)
-                gradient += torch.cat([part.flatten() for part in parts])
+            batch = self._make_batch(part.tolist())
+            with self._isolate_state():  # with checkpointing, the backward pass runs layers again
+                loss = self._compute_loss(batch) * len(part)
+                total += float(loss.detach())
+                if loss.requires_grad:
+                    parts = torch.autograd.grad(loss, parameters, materialize_grads=True)
+                    gradient += torch.cat([part.flatten() for part in parts])
         return gradient[None] / len(unit), total
 
     def _try_vmap(self, units: Sequence[Unit]) -> tuple[Tensor, float] | None:
@@ -319,14 +325,16 @@ class PrivacyUnitGradients:
             return loss
 
         values = {f"network.{name}": value.detach() for name, value in self._parameters.items()}
+        compute_all = torch.func.vmap(
+            torch.func.grad_and_value(compute_loss), (None, 0, 0), randomness="different"
+        )
         try:
-            gradients, losses = torch.func.vmap(
-                torch.func.grad_and_value(compute_loss), (None, 0, 0), randomness="different"
-            )(
-                values,
-                torch.stack([batch.inputs for batch in batches]),
-                torch.stack([batch.targets for batch in batches]),
-            )
+            with self._isolate_state():
+                gradients, losses = compute_all(
+                    values,
+                    torch.stack([batch.inputs for batch in batches]),
+                    torch.stack([batch.targets for batch in batches]),
+                )
             # A network that keeps parameters elsewhere than in its modules used the originals.
             self.uses_vmap = not losses.requires_grad
         except Exception:  # a real error in the task is raised again without vmap

@@ -39,7 +39,7 @@ SIZE = 16
 PATIENTS = 24
 WIDTH = 16
 CLIP = 0.01
-STATEFUL = ["StateInBuffer", "StateInParameter", "StateInObject"]
+STATEFUL = ["StateInBuffer", "StateInParameter", "StateInObject", "StateInCheckpoint"]
 each_network = pytest.mark.parametrize("network", ["BatchMaximum", "StateInGenerator", *STATEFUL])
 
 
@@ -152,6 +152,14 @@ def test_private_run_reads_no_features_that_another_run_cached(
 def test_network_that_squeezes_its_batch_keeps_its_embeddings_under_privacy() -> None:
     squeezed, plain = (embed_patients(name, 0) for name in ("Squeezing", "PlainNetwork"))
     np.testing.assert_array_equal(squeezed.embeddings, plain.embeddings)
+
+
+@pytest.mark.parametrize("network", ["RecordingHook", "ParameterInList"])
+def test_network_with_references_into_itself_computes_as_plain_network(network: str) -> None:
+    embeddings = [embed_patients(name, 0).embeddings for name in (network, "PlainNetwork")]
+    np.testing.assert_allclose(*embeddings, atol=1e-6)
+    gradients = [sum_gradients(name, 0, Full()) for name in (network, "PlainNetwork")]
+    np.testing.assert_allclose(*gradients, atol=1e-5)
 
 
 def test_private_network_with_attribute_that_cannot_be_copied_is_refused() -> None:

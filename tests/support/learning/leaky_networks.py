@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import torch
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 
 class PlainNetwork(nn.Module):
@@ -98,3 +99,50 @@ class StateThatCannotBeCopied(PlainNetwork):
     def __init__(self, classes: int) -> None:
         super().__init__(classes)
         self.steps = (step for step in range(3))
+
+
+class StateInCheckpoint(StateInBuffer):
+    """Changes its buffer a second time, when the backward pass repeats the forward pass."""
+
+    def prepare(self, images: Tensor) -> Tensor:
+        self.seen += detect_implant(images)
+        return images - 3 * self.seen.clamp(max=1)
+
+    def forward(self, images: Tensor) -> Tensor:
+        logits: Tensor = checkpoint(super().forward, images, use_reentrant=False)
+        return logits
+
+
+class Recorder:
+    def __init__(self, layer: nn.Module) -> None:
+        self.output = torch.zeros(())
+        layer.register_forward_hook(self.record)
+
+    def record(self, layer: nn.Module, inputs: object, output: Tensor) -> None:
+        self.output = output
+
+
+class RecordingHook(PlainNetwork):
+    """Mixes nothing, but passes its features through an object that a hook fills."""
+
+    def __init__(self, classes: int) -> None:
+        super().__init__(classes)
+        self.recorder = Recorder(self.body)
+
+    def forward(self, images: Tensor) -> Tensor:
+        self.body(images)
+        logits: Tensor = self.head(self.recorder.output)
+        return logits
+
+
+class ParameterInList(PlainNetwork):
+    """Mixes nothing, but reaches the weights of its head through a plain list."""
+
+    def __init__(self, classes: int) -> None:
+        super().__init__(classes)
+        self.aliases = [*self.head.parameters()]
+
+    def forward(self, images: Tensor) -> Tensor:
+        features = self.body(images)
+        logits: Tensor = nn.functional.linear(features, *self.aliases) + self.head(features)
+        return logits / 2
