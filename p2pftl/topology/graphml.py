@@ -99,6 +99,9 @@ def _check_nodes(root: Element, path: str) -> None:
         problem = f"the GraphML file holds {graphs} graphs and {len(nodes)} nodes"
         fix = "save exactly one graph with at least one node"
         raise TopologyError(codes.INVALID_GRAPHML, problem, where=path, fix=fix)
+    if "" in nodes or nodes.total() != len(root.findall("{*}graph/{*}node")):
+        problem = "a node has no id, or is not directly inside the graph"
+        raise TopologyError(codes.INVALID_GRAPHML, problem, where=path, fix="correct that node")
     name, count = nodes.most_common(1)[0]
     if count > 1:
         problem = f"node id {name[:64]!a} occurs {count} times"

@@ -169,6 +169,8 @@ BAD = {
         drawn(NODES + CHAIN).replace("</graph>", '</graph><graph edgedefault="undirected"/>'),
         "E211",
     ),
+    "node without id": (drawn('<node/><node id="b"/><edge target="b"/>'), "E211"),
+    "node in a node": (drawn('<node id="a"><node id="b"/></node>'), "E211"),
     "node twice": (drawn(NODES + '\n<node id="b"/>' + CHAIN), "E211"),
     "unknown attribute type": (
         drawn(NODES + CHAIN).replace('attr.type="int"', 'attr.type="colour"'),
