@@ -64,7 +64,7 @@ def format_systemd_unit(admission: AdmittedSite) -> str:
     data = sorted(
         {path for t in twins for path in (t.path, t.manifest, t.boxes, t.annotations) if path}
     )
-    command = sys.executable, "-m", "p2pftl", "run", file, "--site", site.folder, "--stay"
+    command = sys.executable, "-P", "-m", "p2pftl", "run", file, "--site", site.folder, "--stay"
     owner = site.folder.stat().st_uid
     users = {entry.pw_uid: entry.pw_name for entry in pwd.getpwall()}
     return _UNIT.format(

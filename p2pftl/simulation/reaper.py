@@ -32,7 +32,7 @@ class CleanupProcess:
         # Drop an inherited marker, so that an ancestor's reaper does not kill this reaper.
         environment = {key: value for key, value in os.environ.items() if key != MARKER_VARIABLE}
         self._process = subprocess.Popen(
-            [sys.executable, "-m", __name__, str(os.getpid()), marker],
+            [sys.executable, "-P", "-m", __name__, str(os.getpid()), marker],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -120,7 +120,7 @@ def main() -> None:
     for folder in folders:
         processes.remove_folder(folder)
     for words in modules:
-        subprocess.run([sys.executable, "-m", *words], stdin=subprocess.DEVNULL, check=False)
+        subprocess.run([sys.executable, "-P", "-m", *words], stdin=subprocess.DEVNULL, check=False)
 
 
 def _read_until_end(pid: int) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from typer.testing import CliRunner, Result
 import p2pftl
 from p2pftl.core.errors import P2pftlError
 from tests.support.cli.app import app
-from tests.support.runs import write_scenario
+from tests.support.runs import COMMAND, write_scenario
 
 SCENARIO: dict[str, Any] = {
     "name": "stranger",
@@ -195,3 +196,13 @@ def test_python_file_of_finished_run_needs_trust(own_run: p2pftl.Run) -> None:
     assert not Path("ran").exists()
     call("audit", received, "--shadows=0", "--trust")
     assert Path("ran").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.ray
+def test_run_imports_no_unnamed_file_of_working_folder() -> None:
+    for module in ("json", "msgpack", "psutil", "yaml", "torch"):
+        Path(f"{module}.py").write_text(MARK)
+    file = write_scenario(Path(), SCENARIO)
+    subprocess.run([*COMMAND, "run", file, "--workers=1", "--no-report"], check=True)
+    assert not Path("ran").exists()

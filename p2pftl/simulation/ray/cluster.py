@@ -248,6 +248,8 @@ class RayCluster:
         _used_folders.append(folder)
         variables = write_token_file(folder) | LOOPBACK_ONLY
         variables |= {"TMPDIR": str(folder), "RAY_TMPDIR": str(folder), "RAY_ADDRESS": None}
+        # A file such as yaml.py in the working folder must not replace a module of Ray's processes.
+        variables["PYTHONSAFEPATH"] = "1"
         runtime_env = None
         self.fork_server = take_fork_server()
         if self.fork_server:
