@@ -89,7 +89,7 @@ def predict(ran: CliResult, images: Path, *options: str) -> list[float]:
     """Return all numbers of the table that `p2pftl predict` writes."""
     model, table = ran.folder / "models" / "ct-01.safetensors", ran.folder / "table.csv"
     result = CliRunner().invoke(
-        app, ["predict", str(model), str(images), "--out", str(table), *options]
+        app, ["predict", "--trust", str(model), str(images), "--out", str(table), *options]
     )
     assert result.exit_code == 0, result.output
     cells = re.split(r"[,\n]", table.read_text())
