@@ -14,7 +14,7 @@ The expected score is the validation score. Few validation patients can flatter 
 most the estimate from the validation and all earlier scores together, by Laplace's rule of
 succession. Without validation patients, m follows the earlier scores alone. It never sinks below a
 level that those scores have proven, or below `ScoreSeries.least`, unless validation has shown that
-the model is weaker.
+the model is weaker, or that a class may be.
 
 The bound holds exactly for a model whose true mean is never below m. An estimated m can be too
 high, so the tests measure the share of false stops with few validation patients too.
@@ -42,6 +42,7 @@ import numpy as np
 
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.hospital.pacs.answer_scores import (
+    LEAST_OF_CLASS,
     LabelledAnswer,
     ScoreSeries,
     keep_newest_per_patient,
@@ -54,6 +55,7 @@ FALLS = np.array([0.85, 0.6, 0.35])
 STAKES = np.array([0.1, 0.2, 0.7])
 """The share of the wealth for each fall. A flattering validation score looks like a small fall."""
 MAX_EXPECTED = 0.9  # so that a few wrong labels do not stop a nearly perfect model
+WEAK_VALIDATION = 0.5  # a class with a true recall of 0.1 rarely reaches this by luck
 STANDARD_ERRORS = 3  # below the mean of the earlier scores, for a level to count as proven
 MEDIAN_START = 500  # half of the wealth is staked on a fall within this many patients
 
@@ -142,12 +144,15 @@ def _expect_scores(series: ScoreSeries, validation: Floats) -> Floats:
     sums, counts = validation.T * series.validation_weight
     # One more success keeps a few unlucky validation patients from excusing any failure.
     ceiling = (sums + 1) / (counts + 1)
+    # A class that was weak in validation may truly lie below the floor, so it gets none.
+    is_weak = (series.least == LEAST_OF_CLASS) & (sums < WEAK_VALIDATION * counts)
+    least = np.where(is_weak, 0.0, series.least)
     sums = sums + np.cumsum(series.values) - series.values
     counts = counts + np.arange(len(counts))
     # The estimate sinks after a fall, but a level that was once proven stays expected.
     proven = np.maximum.accumulate(_compute_wilson_limit(sums, counts))
     estimate = np.maximum((sums + 1) / (counts + 2), proven)
-    return np.asarray(np.minimum(estimate.clip(series.least, MAX_EXPECTED), ceiling))
+    return np.asarray(np.minimum(estimate.clip(least, MAX_EXPECTED), ceiling))
 
 
 def _compute_wilson_limit(sums: Floats, counts: Floats) -> Floats:

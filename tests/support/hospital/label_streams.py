@@ -195,6 +195,13 @@ HONEST = {
     "5 % ill, also in validation": replace(SCREENING, validation=60, validated=None),
     "sensitivity 0.5": Stream("class", classify((0.95, 0.5)), 20),
     "five classes": Stream("class", classify((0.9, 0.8, 0.6, 0.5, 0.4)), 50),
+    **{
+        f"one weak class, {patients} validation patients": Stream(
+            "class", classify((0.9, 0.9, 0.1)), patients
+        )
+        for patients in (20, 100, 300)
+    },
+    "regression with a small deviation": Stream("values", estimate(3, 3), 100),
     "validation lacks a class": Stream(
         "class", classify((0.8, 0.7, 0.6)), 30, validated=classify((0.8, 0.7, 0.6), (0.5, 0.5, 0))
     ),

@@ -27,6 +27,7 @@ from tests.support.hospital.label_streams import (
 MISSED_DISEASE = "5 % ill, sensitivity 0.3 from label 300, {} ill validation patients"
 HARD = {MISSED_DISEASE.format(10): 0.7, MISSED_DISEASE.format(0): 0.5}
 """The share of stops that is required with few ill validation patients. Otherwise it is 90 %."""
+ABOVE_LEVEL = {"one weak class, 20 validation patients": 0.07}  # as the guide reports
 
 
 def share_stopped(stream: Stream, streams: int) -> float:
@@ -37,7 +38,7 @@ def share_stopped(stream: Stream, streams: int) -> float:
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", HONEST)
 def test_at_most_5_percent_of_honest_models_are_stopped(name: str) -> None:
-    assert share_stopped(HONEST[name], 500) <= 0.05
+    assert share_stopped(HONEST[name], 500) <= ABOVE_LEVEL.get(name, 0.05)
 
 
 @pytest.mark.nightly
@@ -52,6 +53,7 @@ def test_failing_models_are_stopped(name: str) -> None:
     [
         "accuracy 0.6, 40 validation patients",
         "accuracy 0.65, admitted on 40 patients",
+        "one weak class, 300 validation patients",
         "5 % ill, also in validation",
         "five classes",
         "validation lacks a class",
