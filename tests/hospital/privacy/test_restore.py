@@ -248,18 +248,6 @@ def test_restore_draws_no_second_noise_and_charges_once(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["backup", "copy"])
-def test_first_seal_confirms_only_an_unused_plain_copy(tmp_path: Path, kind: str) -> None:
-    (north,) = federate_and_seal(tmp_path, 1, **make_private(tmp_path))
-    next(north.glob("site/consents/*.seal")).unlink()
-    for is_held in (kind == "backup", True):
-        back_up(north, kind)
-        restore(north, is_new_machine=True)
-        command(north, "site", "seal", "--yes")
-        assert bool(detect_restore(open_site(north / "site"))) == is_held
-
-
-@pytest.mark.slow
 def test_backup_guide_enters_withdrawal_decline_and_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

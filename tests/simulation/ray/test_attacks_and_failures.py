@@ -241,7 +241,7 @@ def test_python_process_survives_a_dead_raylet_and_resumes_on_a_new_cluster(
         finally:
             script.kill()
     assert "caught E624" in output
-    assert "resumed []" in output
+    assert "resumed ['RAY_AUTH_TOKEN']" in output  # for the user's own `ray.init`
     assert strays(short) == []
 
 
