@@ -19,7 +19,7 @@ SPLIT_NAMES = {
     "validation": "val",
 }
 # A later pattern counts only if no column matches an earlier one.
-_ALIASES = {
+ALIASES = {
     "file": (
         r"(image|img|picture)?(file(name|path)?|path)|(image|img|picture)(name)?",
         r"(image|img)(id|index)",
@@ -31,7 +31,7 @@ _ALIASES = {
     "scanner": (r"scanner(id|name)",),
     "split": (r"(data|sub)?set|part(ition)?|usage|datasplit",),
 }
-STANDARD_COLUMNS = tuple(_ALIASES)
+STANDARD_COLUMNS = tuple(ALIASES)
 _FILE_NAME = re.compile(r".+\.[A-Za-z]{2,5}")
 
 
@@ -42,7 +42,7 @@ def simplify_column_name(name: str) -> str:
 
 def is_alias(name: str, standard: str) -> bool:
     """Return whether a column name is a synonym of a standard one, as `hospital` is of `site`."""
-    return any(re.fullmatch(one, simplify_column_name(name)) for one in _ALIASES[standard])
+    return any(re.fullmatch(one, simplify_column_name(name)) for one in ALIASES[standard])
 
 
 def find_aliases(standard: str, columns: Mapping[str, Sequence[str]]) -> list[str]:
@@ -54,7 +54,7 @@ def find_aliases(standard: str, columns: Mapping[str, Sequence[str]]) -> list[st
     Args:
         columns: the cells of each column
     """
-    for pattern in _ALIASES[standard]:
+    for pattern in ALIASES[standard]:
         names = [name for name in columns if re.fullmatch(pattern, simplify_column_name(name))]
         if standard == "split":  # these names have many other meanings
             names = [name for name in names if _holds_splits(columns[name])]

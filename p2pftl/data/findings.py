@@ -19,6 +19,7 @@ from p2pftl.data.faults import (
 )
 
 Unit = Literal["lines", "files", "slices", "images", "volumes", "cases"]
+IMPORT_COMMAND = "`p2pftl import SCENARIO.yaml` (at a site, site.yaml)"
 _Result = TypeVar("_Result")
 _SET_ASIDE = "only CT slices of patients are read, not "
 
@@ -85,6 +86,18 @@ def make_not_a_slice_error(kind: str, where: str) -> NotASliceError:
     return NotASliceError(
         codes.NOT_A_CT_SLICE, _SET_ASIDE + kind, where=where, fix="give a CT slice"
     )
+
+
+def make_import_error(problem: str, where: str, otherwise: str = "") -> DataError:
+    """Build the error E335 for data that can be read only by a guess, which no run makes.
+
+    Args:
+        otherwise: another remedy than the import, if there is one
+    """
+    fix = f"{IMPORT_COMMAND} writes a table of the cases, and sets it in that file"
+    if otherwise:
+        fix += f"; or {otherwise}"
+    return DataError(codes.AMBIGUOUS_LAYOUT, problem, where=where, fix=fix)
 
 
 def raise_if_error(result: _Result | DataError) -> _Result:

@@ -1,0 +1,81 @@
+"""Recognise the standard columns of a user's table under other names, such as `hospital`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import PureWindowsPath
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.data.cells import is_missing
+from p2pftl.data.column_aliases import ALIASES, SPLIT_NAMES, simplify_column_name
+from p2pftl.data.tables import Table
+
+
+def list_cells(table: Table, column: str) -> list[str]:
+    """Return the cells of a column, from the first line to the last."""
+    return [cells[column] for _, cells in table.lines]
+
+
+def find_column(table: Table, standard: str) -> str | None:
+    """Return the column that has the name `standard` or a synonym of it, or None.
+
+    Columns with equivalent content, such as site_id and site_name, count as one.
+
+    Raises:
+        DataError: E335 if several columns could be meant
+    """
+    if standard in table.columns:
+        return standard
+    for pattern in ALIASES[standard]:
+        names = [
+            name for name in table.columns if re.fullmatch(pattern, simplify_column_name(name))
+        ]
+        columns = {name: list_cells(table, name) for name in names}
+        if standard == "split":  # these names have many other meanings
+            names = [name for name in names if _holds_splits(columns[name])]
+        if not names:
+            continue
+        # Prefer the longer texts: names to codes, and paths to file names.
+        best = max(names, key=lambda name: sum(map(len, columns[name])))
+        are_equivalent = _name_same_files if standard == "file" else _form_same_groups
+        rivals = [name for name in names if not are_equivalent(columns[best], columns[name])]
+        if rivals:
+            raise make_column_question(table, standard, [best, *rivals])
+        return best
+    return None
+
+
+def make_column_question(table: Table, standard: str, names: Iterable[str]) -> DataError:
+    """Build the error E335, which asks which of several columns is a standard one."""
+    problem = f"each of the columns {', '.join(sorted(names))} could be the {standard}"
+    fix = f"rename the right column to {standard}"
+    if standard in ("file", "label", "patient", "site"):
+        fix += f", or name it by `p2pftl new --{standard}-column NAME`"
+    return DataError(codes.AMBIGUOUS_LAYOUT, problem, where=f"{table.name}:1", fix=fix)
+
+
+def copy_columns(table: Table, sources: Mapping[str, str]) -> Table:
+    """Return the table with a copy of some columns. `sources` maps each new name to an old one."""
+    lines = tuple(
+        (number, cells | {new: cells[old] for new, old in sources.items()})
+        for number, cells in table.lines
+    )
+    return replace(table, columns=tuple(dict.fromkeys([*table.columns, *sources])), lines=lines)
+
+
+def _holds_splits(cells: Sequence[str]) -> bool:
+    """Return whether most filled cells of a column are split names such as train, val or test."""
+    filled = [cell.lower() for cell in cells if not is_missing(cell)]
+    return 2 * sum(cell in SPLIT_NAMES for cell in filled) > len(filled)
+
+
+def _name_same_files(paths: Sequence[str], names: Sequence[str]) -> bool:
+    pairs = zip(paths, names, strict=True)
+    return all(path.endswith(name) or PureWindowsPath(path).stem == name for path, name in pairs)
+
+
+def _form_same_groups(first: Sequence[str], second: Sequence[str]) -> bool:
+    return len({*zip(first, second, strict=True)}) == len({*first}) == len({*second})
