@@ -360,7 +360,7 @@ def new(
     force: Annotated[bool, typer.Option("--force", help="Overwrite NAME.yaml.")] = False,
 ) -> int:
     """Write a starter scenario, for synthetic CT or for a folder of your images."""
-    from p2pftl.scenario.starters.template import write_starter_scenario
+    from p2pftl.importing.starter.template import write_starter_scenario
 
     starter = write_starter_scenario(name, data=data, labels=labels, folders=folders, force=force)
     path = starter.path

@@ -16,7 +16,7 @@ import yaml
 import p2pftl
 from p2pftl.core.intervals import Estimate, average_estimates, estimate_mean
 from p2pftl.experiments.comparison.analysis.statistics import SeedEstimate
-from p2pftl.scenario.starters.template import write_starter_scenario
+from p2pftl.importing.starter.template import write_starter_scenario
 from studies.grid import Grid, summarize_search
 from studies.measure import compare_estimates
 from studies.segmentation import ORGANS, SEEDS

@@ -13,8 +13,8 @@ from PIL import Image
 
 from p2pftl.data.boxes import BoxCohort, label_images
 from p2pftl.data.sources.boxes import CocoBoxes
+from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.reporting.results.evaluation.detections import ScoredDetections
-from p2pftl.scenario.starters.template import write_starter_scenario
 from studies import covid_xray
 from studies.detectors import compare_detectors
 from studies.study import HOME, read_results

@@ -12,12 +12,12 @@ import pytest
 
 from p2pftl.core.errors import ScenarioError, UsageError
 from p2pftl.core.plugins import registry
+from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing import validation
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.schema import build_json_schema
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.scenario.starters.template import write_starter_scenario
 from tests.support.scenario.rich_scenario import RICH
 from tests.support.scenario.scenario_text import Write, text
 

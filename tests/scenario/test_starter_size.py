@@ -9,7 +9,7 @@ import pytest
 import yaml
 from PIL import Image
 
-from p2pftl.scenario.starters.template import write_starter_scenario
+from p2pftl.importing.starter.template import write_starter_scenario
 
 
 @pytest.mark.parametrize(("side", "size"), [(64, 112), (112, 112), (113, None)])

@@ -43,12 +43,6 @@ from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.images import Images, check_ct_pictures_are_grey
-from p2pftl.data.sources.layouts.boxes import (
-    divide_coco_files,
-    list_unannotated,
-    read_box_annotations,
-)
-from p2pftl.data.sources.layouts.image_folder import list_image_folder
 from p2pftl.data.sources.listing import (
     ListedItem,
     Listing,
@@ -56,6 +50,8 @@ from p2pftl.data.sources.listing import (
 )
 from p2pftl.data.sources.name_groups import NameGroupedSource
 from p2pftl.data.stored_scan import PixelSize, StoredScan
+from p2pftl.importing.layouts.boxes import divide_coco_files, list_unannotated, read_box_annotations
+from p2pftl.importing.layouts.image_folder import list_image_folder
 
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
 MIN_BOX_SIDE = 2  # pixels at `size`

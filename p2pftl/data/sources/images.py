@@ -61,23 +61,6 @@ from p2pftl.data.patients import (
 )
 from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.file_source import FileSource
-from p2pftl.data.sources.layouts.class_folders import FolderLevels
-from p2pftl.data.sources.layouts.image_folder import (
-    MASK,
-    ImageFolder,
-    is_image,
-    list_image_folder,
-    list_parent_folder_names,
-    normalise_path,
-)
-from p2pftl.data.sources.layouts.label_tables import (
-    TableReader,
-    list_files_in_table,
-    merge_one_hot_columns,
-)
-from p2pftl.data.sources.layouts.labels import divide_class_folders, read_image_labels
-from p2pftl.data.sources.layouts.masks import is_named_as_mask
-from p2pftl.data.sources.layouts.names import find_split_in_path
 from p2pftl.data.sources.listing import (
     NO_PATIENTS_NAMED,
     CopyRule,
@@ -88,6 +71,23 @@ from p2pftl.data.sources.listing import (
 from p2pftl.data.sources.name_groups import NameGroupedSource
 from p2pftl.data.stored_scan import PixelSize, Rescanner, StoredScan
 from p2pftl.data.tables import Table, read_table
+from p2pftl.importing.layouts.class_folders import FolderLevels
+from p2pftl.importing.layouts.image_folder import (
+    MASK,
+    ImageFolder,
+    is_image,
+    list_image_folder,
+    list_parent_folder_names,
+    normalise_path,
+)
+from p2pftl.importing.layouts.label_tables import (
+    TableReader,
+    list_files_in_table,
+    merge_one_hot_columns,
+)
+from p2pftl.importing.layouts.labels import divide_class_folders, read_image_labels
+from p2pftl.importing.layouts.masks import is_named_as_mask
+from p2pftl.importing.layouts.names import find_split_in_path
 
 MIN_GREY_LEVELS = 48  # out of 256, that 16-bit images must keep after conversion
 _OTHER_FORMAT = SkipReason(codes.UNREADABLE_IMAGE, "left out: not a supported image format")

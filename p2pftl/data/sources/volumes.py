@@ -24,8 +24,6 @@ from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.npz_file import is_npz
 from p2pftl.data.patients import name_patient_by_path
 from p2pftl.data.sources import by_patient
-from p2pftl.data.sources.layouts.image_folder import is_image, normalise_path
-from p2pftl.data.sources.layouts.picture_cases import list_picture_cases
 from p2pftl.data.sources.listing import ListedItem, Listing, explain_missing_patients
 from p2pftl.data.sources.name_groups import NameGroupedSource
 from p2pftl.data.sources.volume_source import (
@@ -54,8 +52,10 @@ from p2pftl.data.volumes.cohort import Nesting, VolumeCohort
 from p2pftl.data.volumes.fingerprint import CaseFingerprint, measure_case
 from p2pftl.data.volumes.formats import get_suffix
 from p2pftl.data.volumes.mask_style import SUFFIXES, MaskStyle, declare_mask_style
+from p2pftl.data.volumes.picture_cases import list_picture_cases
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles, VolumeMetadata, read_volume
+from p2pftl.importing.layouts.image_folder import is_image, normalise_path
 
 MAX_STRUCTURES = 255
 CT_WINDOW = (40.0, 400.0)

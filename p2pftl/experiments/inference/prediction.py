@@ -35,7 +35,6 @@ from p2pftl.data.slice_geometry import compute_letterbox_placement
 from p2pftl.data.sources.domains import convert_to_8_bit
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import BoxDecoder
-from p2pftl.data.sources.layouts.picture_cases import list_pictures_to_segment
 from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.volumes.cases import is_non_ct_channel
 from p2pftl.data.volumes.cohort import VolumeCohort, list_structure_labels
@@ -47,6 +46,7 @@ from p2pftl.data.volumes.grid import (
 )
 from p2pftl.data.volumes.mask_writer import Structures, write_mask_arrays, write_masks
 from p2pftl.data.volumes.nifti import require_volume_readers
+from p2pftl.data.volumes.picture_cases import list_pictures_to_segment
 from p2pftl.data.volumes.scales import HU
 from p2pftl.data.volumes.volume_finder import VOLUME_FILE, VolumeFinder
 from p2pftl.data.volumes.volume_reader import (

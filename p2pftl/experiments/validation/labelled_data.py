@@ -30,7 +30,6 @@ from p2pftl.data.findings import DataWarning
 from p2pftl.data.patients import merge_linked_patient_keys, pseudonymize_keys
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.data.sources.images import Images
-from p2pftl.data.sources.name_patterns import find_name_groups
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.cohort import VolumeCohort
@@ -41,6 +40,7 @@ from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
 from p2pftl.experiments.validation.recognised_source import detect_data_source
+from p2pftl.importing.name_patterns import find_name_groups
 from p2pftl.learning.model_card import (
     InputPreprocessingInfo,
     adapt_input_to_dicom,

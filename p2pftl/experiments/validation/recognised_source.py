@@ -13,9 +13,9 @@ from p2pftl.data.cohort import DataSource
 from p2pftl.data.dicom.box_table import BOX_TABLE_COLUMNS
 from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.importing.pictures import LayoutHints
+from p2pftl.importing.recognition import read_columns, recognise_data
 from p2pftl.reporting.results.table import Table
-from p2pftl.scenario.starters.pictures import LayoutHints
-from p2pftl.scenario.starters.recognition import read_columns, recognise_data
 
 
 def detect_data_source(model: TrainedModel, path: Path, scratch: Path) -> DataSource:

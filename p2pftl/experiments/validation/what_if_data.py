@@ -18,8 +18,6 @@ from p2pftl.data.cohort import WHOLE_PATIENTS, Cohort, Sample, stack_targets
 from p2pftl.data.dicom.patient_ids import is_placeholder_id
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.data.sources.dicom import Dicom
-from p2pftl.data.sources.layouts.image_folder import is_image
-from p2pftl.data.sources.name_patterns import find_name_groups
 from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.experiments.inference.prediction import (
     BATCH,
@@ -32,6 +30,8 @@ from p2pftl.experiments.inference.series import choose_grouping_level, name_grou
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.experiments.validation.evaluation import NOTE_ON_SPLITS
 from p2pftl.experiments.validation.labelled_data import LabelledData, list_labelled_data
+from p2pftl.importing.layouts.image_folder import is_image
+from p2pftl.importing.name_patterns import find_name_groups
 from p2pftl.reporting.results.event_log import EVENTS_FILE
 from p2pftl.scanner.synthetic.rescan import Rescan, attach_rescan, rescan_cohort
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT

@@ -12,9 +12,9 @@ from PIL import Image
 
 from p2pftl.core.errors import DataError
 from p2pftl.data.sources.boxes import CocoBoxes
+from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.starters.template import write_starter_scenario
 
 
 def write_coco(folder: Path, count: int, **extra: Any) -> tuple[str, str]:

@@ -13,7 +13,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.picture_masks import read_picture_mask
-from p2pftl.scenario.starters.template import write_starter_scenario
+from p2pftl.importing.starter.template import write_starter_scenario
 from tests.support.data.mask_pictures import (
     COLOURS,
     COUNT,

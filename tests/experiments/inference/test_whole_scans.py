@@ -15,11 +15,11 @@ from p2pftl.data.boxes import convert_slices_to_boxes, find_bounding_slices
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.validation.evaluation import evaluate_model
+from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.reporting.report.pages.evaluation_report import (
     describe_evaluation,
     render_evaluation_report,
 )
-from p2pftl.scenario.starters.template import write_starter_scenario
 from tests.support.data.nodules import PLANTED, save_series, scan_spheres, write_box_table
 from tests.support.experiments.trained_models import SMALL_DETECTOR, train, write_coco
 

@@ -8,8 +8,8 @@ import SimpleITK
 from PIL import Image
 
 from p2pftl.data.volumes.geometry import Array
+from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.starters.template import write_starter_scenario
 from tests.support.data.ct_volume import write_nifti
 
 COUNT = 8

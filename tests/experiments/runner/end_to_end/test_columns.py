@@ -12,10 +12,10 @@ from typer.testing import CliRunner
 
 from p2pftl.core.errors import P2pftlError
 from p2pftl.experiments.runner.restored_plan import restore_plan
+from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.learning.config import FeatureCache, ModelSpec
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.networks.build import build_model
-from p2pftl.scenario.starters.template import write_starter_scenario
 from tests.support.cli.app import app
 from tests.support.experiments import whole_studies as studies
 

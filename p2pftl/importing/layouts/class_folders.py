@@ -1,0 +1,201 @@
+"""Read classes, splits, sites and patients from the names of the folders above the images."""
+
+from __future__ import annotations
+
+import re
+import statistics
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from p2pftl.data.class_names import simplify_spelling
+from p2pftl.importing.layouts.image_folder import FolderNames, ImageFolder, count_wrapper_folders
+from p2pftl.importing.layouts.names import SITE_WORD, find_matching_word, is_image_folder_name
+
+FolderLevels = Literal[
+    "class", "scanner/class", "class/patient", "scanner/class/patient", "patient/class"
+]
+"""The meaning of each folder level, not counting wrapper, split and `images` folders."""
+
+MAX_CLASSES = 20  # more folders than this may be patients
+FEW_CLASSES = 4  # more folders than this may be patients, unless most are large
+LARGE_CLASS = 500  # number of files from which a folder counts as large
+MAX_STRAY_SHARE = 0.05  # of the images, which may lie beside the patient folders and are left out
+MIN_PATIENT_FOLDERS = 4  # with fewer subfolders per class, they are assumed to be subclasses
+_UNLABELLED = re.compile(r"(?i)un(label+ed|sorted)|no[ _-]?labels?")
+_NUMBERED_PATIENT = re.compile(r"(?i)(p|pat|patient|case|subject|sub|id)[ _-]*\d+")
+_NUMBERED_BATCH = re.compile(r"(?i)(.*[ _-])?(part|batch|fold)[ _-]*\d+")
+
+
+@dataclass(frozen=True)
+class FolderLabel:
+    """The class, split, scanner and patient that an image's folder path names.
+
+    A missing folder level gives "".
+    """
+
+    label: str
+    split: str
+    scanner: str
+    patient: str
+
+
+@dataclass(frozen=True, repr=False)
+class ClassFolders:
+    """The most plausible interpretation of a data set's folder names as class labels.
+
+    Attributes:
+        labels: the labels of the images that are in a class folder
+        question: the question for the user if another reading is plausible too, else ""
+    """
+
+    levels: FolderLevels
+    labels: Mapping[Path, FolderLabel]
+    question: str = ""
+
+    def count_images(self) -> Counter[str]:
+        """Count the images of each class."""
+        return Counter(one.label for one in self.labels.values())
+
+    def look_like_patient_folders(self) -> bool:
+        """Return whether the supposed class folders may really be one folder per patient.
+
+        This is suspected if the folders are many and small.
+        """
+        sizes = self.count_images()
+        places = {(one.label, one.split, one.scanner) for one in self.labels.values()}
+        if len(places) >= 2 * len(sizes):  # a patient is in only one split and at one site
+            return False
+        if len(sizes) > MAX_CLASSES or all(map(_NUMBERED_PATIENT.fullmatch, sizes)):
+            return True
+        return len(sizes) > FEW_CLASSES and statistics.median(sizes.values()) < LARGE_CLASS
+
+
+def read_class_folders(
+    folder: ImageFolder,
+    levels: FolderLevels | None = None,
+    classes: Collection[str] = (),
+    *,
+    find_patients: bool = True,
+) -> ClassFolders:
+    """Label the images of a data set by the names of the folders that contain them.
+
+    Args:
+        levels: the meaning of the folder levels, or None to infer it
+        classes: the declared class names, which settle the level of the classes
+        find_patients: whether many subfolders of the class folders are taken to be patients
+    """
+    declared = {*map(simplify_spelling, classes)}
+    # Images in one folder have the same labels, so one of them stands for all.
+    examples = {names: image for image, names in folder.images.items()}
+    paths = _drop_general_folders(folder, examples, declared)
+    wrappers = _count_wrappers(paths.values(), levels, declared)
+    paths = {names: path[wrappers:] for names, path in paths.items() if path[wrappers:]}
+    sizes = Counter(paths[names] for names in folder.images.values() if names in paths)
+    chosen = levels or _infer_levels(sizes, declared, find_patients)
+    roles = chosen.split("/")
+    labels = {}
+    for names, path in paths.items():
+        if len(path) >= len(roles):
+            named = dict(zip(roles, path, strict=False))
+            split = folder.get_split(examples[names])
+            labels[names] = FolderLabel(
+                named["class"], split, named.get("scanner", ""), named.get("patient", "")
+            )
+    question = ""
+    has_declared_class = any(simplify_spelling(one.label) in declared for one in labels.values())
+    if not levels and not has_declared_class:
+        question = _ask_about_levels({*paths.values()}, roles) or _ask_about_classes(
+            {*labels.values()}
+        )
+    by_image = {image: labels[names] for image, names in folder.images.items() if names in labels}
+    return ClassFolders(chosen, by_image, question)
+
+
+def _drop_general_folders(
+    folder: ImageFolder, examples: Mapping[FolderNames, Path], declared: Collection[str]
+) -> dict[FolderNames, FolderNames]:
+    """Remove uninformative folder names, such as `train` and `images`, from image paths.
+
+    Folders of unlabelled images are dropped entirely.
+    """
+    untested = {
+        name
+        for names, image in examples.items()
+        if folder.get_split(image) != "test"
+        for name in names
+    }
+    paths = {}
+    for names in examples:
+        free = [name for name in names if simplify_spelling(name) not in declared]
+        # Keras needs a dummy class folder for unlabelled test images.
+        has_dummy_class = any(name.lower() == "unknown" and name not in untested for name in free)
+        if not has_dummy_class and not any(map(_UNLABELLED.fullmatch, free)):
+            general = [n for n in free if n in folder.split_folders or is_image_folder_name(n)]
+            paths[names] = tuple(name for name in names if name not in general)
+    return paths
+
+
+def _count_wrappers(
+    paths: Collection[FolderNames], levels: FolderLevels | None, declared: Collection[str]
+) -> int:
+    """Count the outer folder levels that only wrap the data set and carry no label.
+
+    Such a folder contains all images. A sole class or scanner folder does not count.
+    """
+    roles = (levels or "class").split("/")
+    limits = [count_wrapper_folders(paths), max(map(len, paths), default=0) - len(roles)]
+    for path in paths:
+        depths = [k for k, name in enumerate(path) if simplify_spelling(name) in declared]
+        limits += [depth - roles.index("class") for depth in depths]
+    return max(0, min(limits))
+
+
+def _infer_levels(
+    paths: Counter[FolderNames], declared: Collection[str], find_patients: bool
+) -> FolderLevels:
+    tops = {path[0] for path in paths}
+    is_nested = any(path[1:] for path in paths)
+    may_precede_classes = is_nested and not any(simplify_spelling(top) in declared for top in tops)
+    has_sites = may_precede_classes and all(find_matching_word(top, SITE_WORD) for top in tops)
+    depth = 2 if has_sites else 1
+    strays = sum(images for path, images in paths.items() if len(path) <= depth)
+    if find_patients and paths and strays <= MAX_STRAY_SHARE * paths.total():
+        patients = {path[: depth + 1] for path in paths if len(path) > depth}
+        if len(patients) >= MIN_PATIENT_FOLDERS * len({path[:depth] for path in paths}):
+            return "scanner/class/patient" if has_sites else "class/patient"
+    return "scanner/class" if has_sites else "class"
+
+
+def _ask_about_levels(paths: Collection[FolderNames], roles: list[str]) -> str:
+    """Build a question for the user if it is unclear which folder level names the classes.
+
+    That is the case if subfolder names recur, and so could be the real classes. Otherwise the
+    result is "".
+    """
+    level = roles.index("class")
+    pairs = {(path[level], path[level + 1].lower()) for path in paths if len(path) > level + 1}
+    inner = Counter(name for _, name in pairs if not _NUMBERED_PATIENT.fullmatch(name))
+    if len(inner) <= MAX_CLASSES and max(inner.values(), default=0) > 1:
+        return "several folders have subfolders of the same names: which level names the classes?"
+    return ""
+
+
+def _ask_about_classes(labels: Collection[FolderLabel]) -> str:
+    """Return a question for the user if the class folders look like sites, batches or patients."""
+    names = {one.label for one in labels}
+    if any(
+        find_matching_word(name, SITE_WORD) or _NUMBERED_BATCH.fullmatch(name) for name in names
+    ):
+        return "some folders are named like sites or batches: are they classes?"
+    splits = {one.split for one in labels}
+    if "" in splits and len(splits) > 1:
+        return "some folders lie beside the train, val or test folders: are they classes?"
+    by_place = defaultdict(set)
+    for one in labels:
+        by_place[one.split, one.scanner].add(simplify_spelling(one.label))
+    if labels and {*map(simplify_spelling, names)} not in by_place.values():
+        return "the splits or sites have different subfolders: are all of them classes?"
+    return ""

@@ -1,0 +1,264 @@
+"""List the images of a data folder, and look them up by the names that annotations use."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.data.archives import open_file
+from p2pftl.data.findings import SkipReason
+from p2pftl.data.image_file import FILE_CAP, FORMATS
+from p2pftl.data.manifest import list_table_paths
+from p2pftl.importing.layouts.masks import find_masks
+from p2pftl.importing.layouts.names import list_distinctive_words, map_names_to_splits, split_words
+
+COMPARED_COPIES = 20  # files that are compared to confirm a second copy of the data set
+MASK = SkipReason(codes.INVALID_LABEL, "left out: segmentation masks")
+_NESTED_COPY = SkipReason(
+    codes.DUPLICATE_IMAGE, "left out: a second copy of the data set in a subfolder"
+)
+
+FolderNames = tuple[str, ...]
+
+
+@dataclass(frozen=True, repr=False)
+class ImageFolder:
+    """A listing of the images and other files in a data folder.
+
+    No image has been decoded yet.
+
+    Attributes:
+        files: all files, in natural path order
+        images: the names of the folders above each image, from `root` (excluded) down
+        left_out: the image files that are not in `images`, with the reason
+    """
+
+    root: Path
+    files: Sequence[Path]
+    images: Mapping[Path, FolderNames]
+    left_out: Mapping[Path, SkipReason] = field(default_factory=dict)
+
+    @cached_property
+    def split_folders(self) -> dict[str, str]:
+        """A map from folder names, such as `Training`, to "train", "val" or "test"."""
+        names = {name for names in self.images.values() for name in names}
+        return map_names_to_splits(names)
+
+    def get_split(self, image: Path) -> str:
+        """Return an image's data split (train, val or test) according to its folder path.
+
+        The result is "" if no folder names a split.
+        """
+        return self._splits.get(self.images.get(image, ()), "")
+
+    def find_splits_of_files(self, files: Sequence[Path]) -> dict[Path, str]:
+        """Infer each annotation file's data split (train, val or test) from its path.
+
+        A file gets "" if neither its name nor its folders name a split.
+        """
+        folders = list_parent_folder_names(self.root, files)
+        splits = map_names_to_splits(name for file in files for name in (file.stem, *folders[file]))
+        names = {file: (file.stem, *reversed(folders[file])) for file in files}
+        return {file: next(filter(None, map(splits.get, names[file])), "") for file in files}
+
+    def list_files(self, *suffixes: str) -> list[Path]:
+        """Return the files that have one of the lower-case `suffixes`."""
+        return [file for file in self.files if file.suffix.lower() in suffixes]
+
+    def find_images(self, name: str, near: Path, split: str = "") -> list[Path]:
+        """Find the image files that a file name in a table or annotation can refer to.
+
+        More than one result means that the name is ambiguous.
+
+        Args:
+            name: a relative path, which may lack its first folders and its extension
+            near: folder of the annotation file that contains the name
+            split: the split that the annotation belongs to, if known
+        """
+        for exact in (near / name, self.root / name):
+            if exact in self.images:
+                return [exact]
+        path = Path(name)
+        stem = path.stem if is_image(path) else path.name
+        folders = path.parts[:-1]
+        # Look in the parallel folder first, as from labels/train to images/train.
+        place = list_parent_folder_names(self.root, [near / path])[near / path]
+        found = self._by_place.get((self._simplify_folders(place), stem))
+        if not found:
+            found = self._by_stem.get((folders[-1:], _simplify_stem(stem)), [])
+            found = [one for one in found if _end_alike(self.images[one], folders)]
+        # File names often start anew in each split.
+        if split in self.split_folders.values():
+            found = [one for one in found if self.get_split(one) in (split, "")]
+        return [one for one in found if path.name in (one.name, one.stem)] or found
+
+    @cached_property
+    def _splits(self) -> dict[FolderNames, str]:
+        splits = {
+            names: next(filter(None, map(self.split_folders.get, reversed(names))), "")
+            for names in {*self.images.values()}
+        }
+        # A folder `test` that holds all images is only a wrapper.
+        return splits if len({*splits.values()}) > 1 else {}
+
+    @cached_property
+    def _by_stem(self) -> dict[tuple[FolderNames, str], list[Path]]:
+        """An index of the image files by their name without the extension.
+
+        Each image is listed by its stem alone, and by the name of its folder and its stem.
+        """
+        index = defaultdict(list)
+        for image, names in self.images.items():
+            for folder in {(), names[-1:]}:
+                index[folder, _simplify_stem(image.stem)].append(image)
+        return index
+
+    @cached_property
+    def _by_place(self) -> dict[tuple[FolderNames, str], list[Path]]:
+        places = {names: self._simplify_folders(names) for names in {*self.images.values()}}
+        index = defaultdict(list)
+        for image, names in self.images.items():
+            index[places[names], image.stem].append(image)
+        return index
+
+    def _simplify_folders(self, names: FolderNames) -> FolderNames:
+        """Remove generic folder names such as `images` and `labels` from a path.
+
+        Parallel folders differ only in these names.
+        """
+        return tuple(
+            name
+            for name in names
+            if name in self.split_folders or list_distinctive_words(name) or not split_words(name)
+        )
+
+
+def list_image_folder(
+    path: str | Path,
+    classes: Collection[str] = (),
+    *,
+    files: Sequence[Path] | None = None,
+) -> ImageFolder:
+    """List the images in a data folder or zip file.
+
+    Segmentation masks and a nested copy of the data set are set aside.
+
+    Args:
+        classes: the declared class names, if any
+        files: the files to consider, or None for all files of the folder
+
+    Raises:
+        DataError: E301, E307 or E308 if the folder cannot be listed
+    """
+    root = normalise_path(path)
+    if files is None:
+        files = list_table_paths(str(path))
+    images = list_parent_folder_names(root, filter(is_image, files))
+    left_out: dict[Path, SkipReason] = {}
+    wrappers = count_wrapper_folders(images.values())
+    if copy := _find_nested_copy(images, wrappers):
+        left_out = {file: _NESTED_COPY for file in images if file.is_relative_to(copy)}
+        files = [file for file in files if not file.is_relative_to(copy)]
+    # A wrapper folder such as Dataset_with_GT says nothing about the single files.
+    inner = {file: names[wrappers:] for file, names in images.items() if file not in left_out}
+    left_out |= dict.fromkeys(find_masks(inner, classes), MASK)
+    images = {file: names for file, names in images.items() if file not in left_out}
+    return ImageFolder(root, files, images, left_out)
+
+
+def is_image(path: Path) -> bool:
+    """Return whether a path has the extension of a supported image format."""
+    return path.suffix.lower() in FORMATS
+
+
+def normalise_path(path: str | Path) -> Path:
+    """Normalise a file path by expanding `~` and collapsing `..`.
+
+    The paths of an `ImageFolder` have this form.
+    """
+    return Path(os.path.normpath(Path(path).expanduser()))
+
+
+def list_parent_folder_names(root: Path, files: Iterable[Path]) -> dict[Path, FolderNames]:
+    """Return the names of the folders between `root` and each file."""
+    known: dict[str, FolderNames] = {}
+    names = {}
+    for file in files:
+        parent = os.path.dirname(file)
+        if parent not in known:
+            known[parent] = tuple(name for name, _ in list_folders_along_path(file.parent, root))
+        names[file] = known[parent]
+    return names
+
+
+def list_folders_along_path(folder: Path, root: Path) -> list[tuple[str, Path]]:
+    """Return the name and path of each folder between `root` (excluded) and `folder`.
+
+    A zip file is named without ".zip". Zipping a folder usually puts a folder of the same name
+    inside the zip file, so the two count as one level.
+    """
+    named = [(root.name, root)]
+    for part in Path(os.path.relpath(folder, root)).parts:
+        place = named[-1][1]
+        if place.suffix.lower() == ".zip" and part == place.stem:
+            named.pop()
+        named.append((get_folder_or_zip_name(place / part), place / part))
+    return named[1:]
+
+
+def get_folder_or_zip_name(path: Path) -> str:
+    """Return the name of a folder, or that of a zip file without ".zip"."""
+    return path.stem if path.suffix.lower() == ".zip" else path.name
+
+
+def count_wrapper_folders(folders: Iterable[FolderNames]) -> int:
+    """Count the top directory levels that contain only a single folder."""
+    distinct = {*folders}
+    depth = 0
+    while len({names[depth] for names in distinct if len(names) > depth}) == 1:
+        depth += 1
+    return depth
+
+
+def _find_nested_copy(images: Mapping[Path, FolderNames], depth: int) -> Path | None:
+    """Find a subfolder that holds a second copy of the whole data set, if there is one.
+
+    Many downloads from Kaggle have such a copy.
+    """
+    by_top: dict[str, dict[FolderNames, Path]] = defaultdict(dict)
+    for file, names in images.items():
+        if len(names) > depth:
+            by_top[names[depth]][*names[depth:], file.name] = file
+    paths = {parts: file for files in by_top.values() for parts, file in files.items()}
+    for files in by_top.values():
+        if 2 * len(files) == len(paths) and all(parts[1:] in paths for parts in files):
+            sample = [*files][:: 1 + len(files) // COMPARED_COPIES]
+            if all(_have_same_bytes(paths[parts], paths[parts[1:]]) for parts in sample):
+                return Path(os.path.commonpath([*files.values()]))
+    return None
+
+
+def _have_same_bytes(first: Path, second: Path) -> bool:
+    with (
+        suppress(DataError),
+        open_file(first, "", FILE_CAP) as one,
+        open_file(second, "", FILE_CAP) as other,
+    ):
+        return one.read() == other.read()
+    return False
+
+
+def _simplify_stem(stem: str) -> str:
+    """Remove the leading zeros from a numeric file name, as spreadsheets do."""
+    return stem.lstrip("0") if stem.isdecimal() else stem
+
+
+def _end_alike(first: FolderNames, second: FolderNames) -> bool:
+    return all(a == b for a, b in zip(reversed(first), reversed(second), strict=False))

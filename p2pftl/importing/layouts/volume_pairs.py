@@ -1,0 +1,108 @@
+"""Pair volume files with their masks, for the table of a starter scenario."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.importing.imported_data import Row
+from p2pftl.importing.layouts.names import MASK_WORD
+
+_IMAGE_WORD = re.compile(
+    r"(cts?|imgs?|images?|imaging|scans?|volumes?)(tr|ts)?|ori?g|nii|gz|mh[ad]|nrrd|nhdr"
+)
+_MASK_WORD = re.compile(rf"{MASK_WORD.pattern}|structures")
+
+_Pairs = dict[Path, list[Path]]
+
+
+def pair_volumes(base: Path, files: Sequence[Path], mask_folder: Path | None) -> list[Row]:
+    """Return the lines `image,mask` for the files in `base`, or [] if no volume has a mask.
+
+    A volume without a mask keeps its line, so that the plan counts it too.
+
+    Args:
+        mask_folder: the folder of the masks to use, or None to find them by their names
+
+    Raises:
+        DataError: E335 if several folders hold masks of the same volumes
+    """
+    paths = [file.relative_to(base) for file in files]
+    masks = [path for path in paths if any(map(_MASK_WORD.fullmatch, _split_path(path)))]
+    marked = {*masks}
+    if mask_folder:
+        given = mask_folder.expanduser().resolve()
+        masks = [path for path in paths if (base / path).parent.resolve().is_relative_to(given)]
+        marked.update(masks)
+    images = [path for path in paths if path not in marked]
+    for rule in (_pair_by_path, _pair_by_folder, _pair_by_name):
+        pairs = rule(images, masks)
+        if any(pairs.values()):
+            return [
+                {"image": image.as_posix(), "mask": ";".join(mask.as_posix() for mask in own)}
+                for image, own in pairs.items()
+            ]
+    return []
+
+
+def _pair_by_path(images: Sequence[Path], masks: Sequence[Path]) -> _Pairs:
+    """Pair files whose paths differ only in words such as "image" and "mask"."""
+    pairs = _pair_by_key(images, masks, _drop_roles)
+    return {image: own for image, own in pairs.items() if len(own) <= 1}
+
+
+def _pair_by_folder(images: Sequence[Path], masks: Sequence[Path]) -> _Pairs:
+    """Give each folder's only volume, or only CT, the masks in it and in its subfolders."""
+    by_folder = defaultdict(list)
+    for image in images:
+        by_folder[image.parent].append(image)
+    owners = {}
+    for folder, own in by_folder.items():
+        first, *others = [image for image in own if "ct" in _split_path(image.name)] or own
+        if others or not folder.name:
+            return {}
+        owners[folder] = first
+    pairs: _Pairs = {image: [] for image in owners.values()}
+    for mask in masks:
+        if owner := next(filter(None, map(owners.get, mask.parents)), None):
+            pairs[owner].append(mask)
+    return pairs
+
+
+def _pair_by_name(images: Sequence[Path], masks: Sequence[Path]) -> _Pairs:
+    """Pair files of one name in any folders, provided that no two volumes share a name."""
+    pairs = _pair_by_key(images, masks, lambda path: _drop_roles(path.name))
+    if len(pairs) < len(images):
+        return {}
+    if any(len(own) > 1 for own in pairs.values()):
+        problem = "the volumes have several masks of their name: which ones are to be used?"
+        fix = "name their folder by `p2pftl new --labels FOLDER`, or write a table image,mask"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where="data", fix=fix)
+    return pairs
+
+
+def _pair_by_key(
+    images: Sequence[Path], masks: Sequence[Path], make_key: Callable[[Path], tuple[str, ...]]
+) -> _Pairs:
+    """Map each volume whose key no other volume has to the masks with that key."""
+    images_by_key = defaultdict(list)
+    masks_by_key = defaultdict(list)
+    for image in images:
+        images_by_key[make_key(image)].append(image)
+    for mask in masks:
+        masks_by_key[make_key(mask)].append(mask)
+    return {own[0]: masks_by_key[key] for key, own in images_by_key.items() if len(own) == 1}
+
+
+def _split_path(path: Path | str) -> list[str]:
+    """Return the words and numbers of a path, without nnU-Net's number of the first channel."""
+    return re.findall(r"[^\W\d_]+|\d+", re.sub(r"(?<=\d)_0000(?=\.[mn])", "", str(path).lower()))
+
+
+def _drop_roles(path: Path | str) -> tuple[str, ...]:
+    words = _split_path(path)
+    return tuple(w for w in words if not (_MASK_WORD.fullmatch(w) or _IMAGE_WORD.fullmatch(w)))

@@ -1,0 +1,4 @@
+"""Starter scenarios that `p2pftl new` writes.
+
+May import the rest of `importing`, and `scenario`.
+"""

@@ -1,4 +1,0 @@
-"""Starter scenarios that `p2pftl new` writes.
-
-May import `scenario.schema` and the packages below `scenario`.
-"""

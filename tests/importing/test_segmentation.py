@@ -1,0 +1,162 @@
+"""Test the settings that a starter derives from masks, and the warnings about hidden structures."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import nibabel
+import numpy as np
+import pytest
+
+from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.volumes.accounts import VoxelOutcome
+from p2pftl.importing.starter.template import write_starter_scenario
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.shards import divide_among_twins
+
+CASES = 10
+HIDDEN = {VoxelOutcome.BLACK, VoxelOutcome.WHITE, VoxelOutcome.COARSE}
+
+
+def write_case(
+    folder: Path,
+    number: int,
+    *,
+    inside: int = -550,
+    around: int = -850,
+    shift: int = 0,
+    side: int = 6,
+    left: int = 14,
+    size: int = 32,
+    slice_mm: float = 1,
+    axes: tuple[int, ...] = (0, 1, 2),
+    body_axes: tuple[int, ...] = (0, 1, 2),
+) -> None:
+    """Write a block of tissue with 1 mm pixels, and the mask of a box with the given `side`."""
+    hu = np.full((size, size, 6), -100)
+    hu[2:-2, 2:-2] = 40
+    hu[4:-4, 4:-4] = around
+    mask = np.zeros(hu.shape, np.int16)
+    mask[left : left + side, 10 : 10 + side, 1:5] = 1
+    hu[mask > 0] = inside
+    hu += shift + np.random.default_rng(number).integers(-20, 20, hu.shape)
+    affine = np.diag([1.0, 1, slice_mm, 1])[np.ix_([*body_axes, 3], [*axes, 3])]
+    for name, values in (("images", hu), ("masks", mask)):
+        (folder / "data" / name).mkdir(parents=True, exist_ok=True)
+        image = nibabel.Nifti1Image(values.astype(np.int16).transpose(axes), affine)
+        nibabel.save(image, folder / "data" / name / f"{number}.nii")
+
+
+def load_starter(folder: Path) -> Any:
+    starter = write_starter_scenario(str(folder / "s"), data=folder / "data", force=True)
+    return load_scenario(starter.path)
+
+
+def make_starter(folder: Path, **look: Any) -> Any:
+    for number in range(CASES):
+        write_case(folder, number, **look)
+    return load_starter(folder)
+
+
+def list_hidden(source: Any) -> set[VoxelOutcome]:
+    notes = " ".join(source.list_samples({}, 0).notes)
+    return {outcome for outcome in HIDDEN if outcome in notes}
+
+
+@pytest.mark.parametrize("shift", [0, 1024])
+@pytest.mark.parametrize(("inside", "around"), [(-550, -850), (70, 30), (900, 40)])
+def test_window_shows_the_structure_and_its_surroundings(
+    tmp_path: Path, inside: int, around: int, shift: int
+) -> None:
+    source = make_starter(tmp_path, inside=inside, around=around, shift=shift).data.source
+    centre, width = source.window
+    assert centre - width / 2 < around + shift < inside + shift < centre + width / 2
+    assert width < 6 * (inside - around)
+    assert not list_hidden(source)
+
+
+@pytest.mark.parametrize("axes", [(0, 1, 2), (2, 0, 1)])
+@pytest.mark.parametrize(("slice_mm", "context"), [(1, 2), (5, 0)])
+def test_spacing_and_context_follow_the_voxels_in_any_axis_order(
+    tmp_path: Path, axes: tuple[int, ...], slice_mm: float, context: int
+) -> None:
+    scenario = make_starter(tmp_path, slice_mm=slice_mm, axes=axes)
+    assert scenario.data.source.spacing == (slice_mm, 1, 1)
+    assert scenario.task.context == context
+    assert scenario.task.patch == (32, 32)
+    assert scenario.builds_on_backbone
+
+
+@pytest.mark.parametrize(
+    ("body_axes", "patch"), [((0, 2, 1), (32, 8, 32)), ((2, 1, 0), (32, 32, 8))]
+)
+def test_thick_coronal_or_sagittal_slices_get_a_3d_network(
+    tmp_path: Path, body_axes: tuple[int, ...], patch: tuple[int, ...]
+) -> None:
+    scenario = make_starter(tmp_path, slice_mm=5, body_axes=body_axes)
+    assert scenario.task.dimensions == 3
+    assert scenario.task.patch == patch
+    assert not scenario.builds_on_backbone
+
+
+@pytest.mark.parametrize(("side", "pixel", "patch", "balance"), [(4, 1, 96, 0.3), (80, 2, 64, 0)])
+def test_large_slices_are_coarsened_only_for_large_structures(
+    tmp_path: Path, side: int, pixel: float, patch: int, balance: float
+) -> None:
+    scenario = make_starter(tmp_path, size=320, side=side)
+    assert scenario.data.source.spacing[1:] == (pixel, pixel)
+    assert scenario.task.patch == (patch, patch)
+    assert scenario.task.balance == balance
+
+
+@pytest.mark.parametrize(
+    ("growth", "left", "is_mirrored"), [(1, 15, True), (1, 17, False), (0, 15, False)]
+)
+def test_only_structures_without_a_typical_size_or_side_are_mirrored(
+    tmp_path: Path, growth: int, left: int, is_mirrored: bool
+) -> None:
+    for number in range(CASES):
+        write_case(tmp_path, number, side=3 + growth * 3 * (number % 3), left=left)
+    scenario = load_starter(tmp_path)
+    assert scenario.training.flip == is_mirrored
+    assert (scenario.task.rotation == 180) == is_mirrored
+
+
+@pytest.mark.parametrize("faulty", [0, 1])
+def test_test_masks_do_not_affect_the_settings(tmp_path: Path, faulty: int) -> None:
+    lines = [f"images/{k}.nii,masks/{k}.nii,patient-{k}" for k in range(CASES + faulty)]
+    (tmp_path / "data").mkdir()
+    for number in range(CASES, CASES + faulty):
+        write_case(tmp_path, number)
+        image = tmp_path / f"data/images/{number}.nii"
+        image.write_bytes(image.read_bytes()[:1000])
+    (tmp_path / "data/cases.csv").write_text("\n".join(["image,mask,patient", *lines]))
+    scenario = make_starter(tmp_path)
+    catalogue = scenario.data.source.list_samples({}, 0)
+    scanners = dict.fromkeys(("ct-01", "ct-02"), AcquisitionSettings())
+    shard = divide_among_twins(scenario, catalogue, scanners)["ct-01"]
+    # Other images would have other near copies, and so another split.
+    full_mask = nibabel.Nifti1Image(np.ones((32, 32, 6), np.int16), np.eye(4))
+    for sample in shard.test:
+        nibabel.save(full_mask, tmp_path / f"data/masks/{sample.index}.nii")
+    assert load_starter(tmp_path) == scenario
+    nibabel.save(full_mask, tmp_path / f"data/masks/{shard.train[0].index}.nii")
+    assert load_starter(tmp_path) != scenario
+
+
+@pytest.mark.parametrize(
+    ("inside", "around", "expected"),
+    [(-550, -850, {VoxelOutcome.BLACK}), (700, 400, {VoxelOutcome.WHITE}), (900, 40, set())],
+)
+def test_soft_tissue_window_warns_only_if_the_outline_is_lost(
+    tmp_path: Path, inside: int, around: int, expected: set[VoxelOutcome]
+) -> None:
+    source = make_starter(tmp_path, inside=inside, around=around).data.source
+    assert list_hidden(replace(source, window=(40, 400))) == expected
+
+
+def test_coarse_spacing_warns_if_most_of_a_structure_is_lost(tmp_path: Path) -> None:
+    source = make_starter(tmp_path, side=9, left=11).data.source
+    assert list_hidden(replace(source, spacing=(1, 8, 8))) == {VoxelOutcome.COARSE}
