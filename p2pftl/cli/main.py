@@ -12,12 +12,12 @@ import signal
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from p2pftl import __version__
-from p2pftl.cli import audit, cache, compare, doctor, figures, models
+from p2pftl.cli import audit, cache, compare, doctor, figures, importing, models
 from p2pftl.cli.errors import ErrorHandlingGroup, close_stdout, flush_stdout
 from p2pftl.cli.hospital import node, participation, site
 from p2pftl.cli.hospital.backup import backup, confirm_restore
@@ -26,6 +26,7 @@ from p2pftl.cli.hospital.pacs.pull import pull
 from p2pftl.cli.hospital.pacs.study import study
 from p2pftl.cli.hospital.pacs.withdraw import withdraw
 from p2pftl.cli.hospital.scanner import commands as twin
+from p2pftl.cli.importing import print_fault_list
 from p2pftl.cli.options import (
     ADVANCED,
     Executor,
@@ -302,7 +303,7 @@ def plan(
         wall_time=preview.wall_time,
     )
     _print_lines(notes)
-    _print_fault_list(preview.federation.catalogue.fault_list)
+    print_fault_list(preview.federation.catalogue.fault_list)
     if preview.cache:
         print_text(preview.cache)
     if partition:
@@ -328,59 +329,6 @@ def schema() -> int:
     from p2pftl.scenario.schema import build_json_schema
 
     print_text(json.dumps(build_json_schema(), indent=2))
-    return 0
-
-
-@track_activity("examining the data")
-def new(
-    name: Annotated[str, argument(metavar="NAME", help="Name of the scenario; writes NAME.yaml.")],
-    data: Annotated[
-        Path | None,
-        option(
-            metavar="FOLDER",
-            help="Folder of your images, DICOM or NIfTI files. Default: synthetic CT.",
-        ),
-    ] = None,
-    labels: Annotated[
-        Path | None,
-        option(
-            metavar="PATH",
-            help="The table, COCO file or folder of boxes or masks to use, if there are several.",
-        ),
-    ] = None,
-    folders: Annotated[
-        Literal["class", "scanner/class", "class/patient", "scanner/class/patient", "patient/class"]
-        | None,
-        option(
-            metavar="LEVELS",
-            help="Meaning of the subfolders, if it is unclear: class, scanner/class, class/patient,"
-            " scanner/class/patient or patient/class.",
-        ),
-    ] = None,
-    force: Annotated[bool, typer.Option("--force", help="Overwrite NAME.yaml.")] = False,
-) -> int:
-    """Write a starter scenario, for synthetic CT or for a folder of your images."""
-    from p2pftl.importing.starter.template import write_starter_scenario
-
-    starter = write_starter_scenario(name, data=data, labels=labels, folders=folders, force=force)
-    path = starter.path
-    if starter.found:
-        print_text(f"found {starter.found}")
-    if starter.groups:
-        print_text(f"found {starter.groups}")
-    for files in starter.left_out:
-        print_text(f"left out {files}")
-    _print_fault_list(starter.fault_list)
-    print_text(f"wrote {path}" + (f" and {starter.table}" if starter.table else ""))
-    if starter.todo:
-        print_text(f"to do: {starter.todo}")
-    if starter.install:
-        print_text(f"to do: {starter.install}")
-        print_text(f"       for the pretrained model; or train from scratch, as {path} shows")
-    if starter.note:
-        print_text(f"note: {starter.note}")
-    print_text(f"next: p2pftl plan {path}, then p2pftl run {path}")
-    print_text(f"or:   p2pftl compare {path} --methods {starter.method},fedavg,local,pooled")
     return 0
 
 
@@ -426,7 +374,7 @@ def _read_global_options(
 
 
 for panel, commands in {
-    "Get started": (new, plan, run, doctor.doctor),
+    "Get started": (importing.new, plan, run, doctor.doctor),
     "Compare methods": (compare.compare,),
     "Use the results": (
         models.predict,
@@ -442,6 +390,7 @@ for panel, commands in {
 }.items():
     for command in commands:
         app.command(rich_help_panel=panel)(command)
+app.command("import", rich_help_panel="Get started")(importing.import_files)
 for site_command in (
     pull,
     participation.seal,
@@ -556,11 +505,6 @@ def _find_run_to_resume(
             fix="p2pftl run --resume RUN, or with a scenario --out RUN",
         )
     return file, out, read_seed(out) if seed is None else seed
-
-
-def _print_fault_list(path: Path | None) -> None:
-    if path:
-        print_text(f"the faulty files are named in {path}")
 
 
 def _print_policy_files(scenario: "Scenario") -> None:

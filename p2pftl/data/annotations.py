@@ -13,6 +13,7 @@ from xml.etree import ElementTree
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import open_file
+from p2pftl.data.class_names import unify_spellings
 from p2pftl.data.findings import DataWarning
 
 Edges = tuple[float, float, float, float]
@@ -45,6 +46,7 @@ class AnnotatedImage:
         size: width and height that the annotation states, or None
         is_relative: whether the edges are fractions of the image's sides instead of pixels
         patient, site, scanner, split: "" if unknown
+        original: see `ManifestRow`
         error: the reason why the annotation cannot be used, or None
     """
 
@@ -57,6 +59,7 @@ class AnnotatedImage:
     site: str = ""
     scanner: str = ""
     split: str = ""
+    original: str = ""
     error: DataError | None = None
 
     def select_categories(self, names: Sequence[str]) -> AnnotatedImage:
@@ -108,6 +111,25 @@ class BoxAnnotations:
     categories: tuple[str, ...]
     images: Sequence[AnnotatedImage]
     warnings: tuple[DataWarning, ...] = ()
+
+
+def clean_boxes(boxes: BoxAnnotations, classes: Sequence[str]) -> BoxAnnotations:
+    """Unify the spelling of category names, and drop duplicate bounding boxes.
+
+    No detector could find a repeated box.
+    """
+    names = [box.category for image in boxes.images for box in image.boxes]
+    unified, warnings = unify_spellings(names, [""] * len(names), classes, "boxes")
+    spellings = dict(zip(names, unified, strict=True))
+    images = []
+    for image in boxes.images:
+        renamed = (box._replace(category=spellings[box.category]) for box in image.boxes)
+        images.append(replace(image, boxes=tuple(dict.fromkeys(renamed))))
+    if repeats := len(names) - sum(len(image.boxes) for image in images):
+        problem = "left out: they repeat another box of their image"
+        warnings += (DataWarning(codes.INVALID_LABEL, problem, repeats, len(names), "boxes"),)
+    categories = tuple(dict.fromkeys(spellings.get(name, name) for name in boxes.categories))
+    return replace(boxes, categories=categories, images=images, warnings=boxes.warnings + warnings)
 
 
 def read_annotation_bytes(path: Path, where: str, cap: int) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -26,23 +26,18 @@ from p2pftl.data.annotations import (
 )
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.manifest import JSON_CAP, parse_split
-from p2pftl.importing.layouts.image_folder import ImageFolder
 
 _PARSE_ERRORS = (KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError)
 BBOX_FIX = "write bbox as [left, top, width, height] in pixels"
 
 
-def has_coco_boxes(path: Path, where: str) -> bool:
-    """Return whether a JSON file looks like COCO box annotations, even if it is damaged."""
-    text = read_annotation_bytes(path, where, JSON_CAP)
-    return all(key in text for key in (b'"annotations"', b'"image_id"', b'"bbox"'))
-
-
-def read_coco_file(path: Path, where: str, folder: ImageFolder, split: str) -> BoxAnnotations:
-    """Read a COCO file, and match its images to those of a folder.
+def read_coco_file(
+    path: Path, where: str, locate: Callable[[AnnotatedImage], AnnotatedImage]
+) -> BoxAnnotations:
+    """Read the images and boxes of a COCO file.
 
     Args:
-        split: the split that the file's name or folder stands for, or ""
+        locate: replaces the `file` of an image, which is its `file_name`, by the path of the file
 
     Raises:
         DataError: E333 for an invalid file, or for boxes given by their corners; E301, E307, E308
@@ -63,7 +58,7 @@ def read_coco_file(path: Path, where: str, folder: ImageFolder, split: str) -> B
         for number, (key, entry) in enumerate(entries.items(), 1):
             own = annotations.pop(key, [])
             image = _parse_image(entry, own, names, f"{where}: image {number} of {len(entries)}")
-            images.append(_locate_image(image, folder, path.parent, split))
+            images.append(locate(image))
             areas.append([box.get("area") or 0 for box in own])
         warnings = _check_for_corners(images, areas, where)
         images = _mark_repeated_images(images)
@@ -130,6 +125,7 @@ def _parse_image(
             patient=_parse_text(entry.get("patient")),
             site=_parse_text(entry.get("site")),
             scanner=_parse_text(entry.get("scanner")),
+            original=_parse_text(entry.get("original")),
             split=parse_split(_parse_text(entry.get("split")), where),
         )
     except DataError as invalid_split:
@@ -163,26 +159,6 @@ def _mark_repeated_images(images: Sequence[AnnotatedImage]) -> list[AnnotatedIma
             error = DataError(codes.INVALID_LABEL, problem, where=image.where, fix=fix)
         marked.append(replace(image, error=error))
     return marked
-
-
-def _locate_image(
-    image: AnnotatedImage, folder: ImageFolder, near: Path, split: str
-) -> AnnotatedImage:
-    """Find the file of a COCO image entry in the data folder.
-
-    A missing file is reported later, when it is opened.
-    """
-    found = folder.find_images(str(image.file), near, split)
-    if len(found) > 1 and image.split:
-        found = folder.find_images(str(image.file), near, image.split)
-    if len(found) == 1:
-        return replace(image, file=found[0])
-    error = image.error
-    if found:
-        problem = "several images have this file_name: which one is meant?"
-        fix = "write file_name with its folders"
-        error = DataError(codes.AMBIGUOUS_LAYOUT, problem, where=image.where, fix=fix)
-    return replace(image, file=near / image.file, error=error)
 
 
 def _check_for_corners(

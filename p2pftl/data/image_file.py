@@ -11,7 +11,7 @@ from typing import BinaryIO, ClassVar, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
-from PIL import Image, ImageOps
+from PIL import ExifTags, Image, ImageOps
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
@@ -232,6 +232,16 @@ def read_image(path: Path, where: str, read: Callable[[Image.Image], _Result]) -
             problem = "the image file is damaged or truncated"
     fix = "export the image again, or set broken: skip"
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
+
+
+def read_upright_size(path: Path, where: str) -> tuple[int, int]:
+    """Return the width and height of the upright image. See `read_image` for the errors."""
+
+    def measure(image: Image.Image) -> tuple[int, int]:
+        is_transposed = image.getexif().get(ExifTags.Base.Orientation, 1) in (5, 6, 7, 8)
+        return (image.height, image.width) if is_transposed else image.size
+
+    return read_image(path, where, measure)
 
 
 def _identify_image(file: BinaryIO, where: str) -> Image.Image:

@@ -43,7 +43,9 @@ ID_COLUMNS = {
     "patientid": "patient",
 }
 BAG_COLUMNS = ("study", "series")  # the coarser column is used if its labels agree
-NOT_IN_TABLE = SkipReason(codes.INVALID_LABEL, "left out: no line of the table names them")
+NOT_IN_TABLE = SkipReason(
+    codes.INVALID_LABEL, "left out: no line of the table names them; p2pftl import adds new files"
+)
 
 
 @dataclass(frozen=True)
@@ -59,6 +61,7 @@ class ManifestRow:
         bag: value of the column `study` or `series`, or "" if the table has neither
         issuer: value of the column IssuerOfPatientID, or "" if the table has no such column
         covariates, subgroups: see `Sample`
+        original: the image of which the file is an augmented copy, or ""
     """
 
     where: str
@@ -76,6 +79,7 @@ class ManifestRow:
     site: str = ""
     covariates: tuple[float, ...] = field(default=(), repr=False)
     subgroups: tuple[str, ...] = field(default=(), repr=False)
+    original: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True)
@@ -418,6 +422,7 @@ def _parse_manifest_row(
         kernel=cells.get("kernel", "")[:TEXT_CAP],
         slice_mm=max([0.0, *parse_numbers([cells.get("slice_mm", "").replace(",", ".")])]),
         site=cells.get("site", "")[:TEXT_CAP],
+        original=cells.get("original", ""),
     )
 
 

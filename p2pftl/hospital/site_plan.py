@@ -17,7 +17,7 @@ from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Shard, SiteSource
 from p2pftl.data.findings import DataWarning
-from p2pftl.data.sources.by_patient import NAME_THE_PATIENTS, refuse_blocks
+from p2pftl.data.sources.by_patient import refuse_blocks
 from p2pftl.hospital.holdout import get_declared_classes, list_site_samples
 from p2pftl.hospital.ledger.exclusions import drop_excluded_samples
 from p2pftl.hospital.live_scenario import (
@@ -150,10 +150,6 @@ def load_site_scenario(
     get_declared_classes(scenario.data.source)
     if scenario.privacy:
         refuse_blocks(data.get("block"))
-    if scenario.privacy and data.get("group_pattern"):
-        problem = "the organiser's pattern must not decide whom a site's privacy ledger charges"
-        fix = f"remove this key, and {NAME_THE_PATIENTS}"
-        raise DataError(codes.PRIVACY_LEAK, problem, where="data.group_pattern", fix=fix)
     if scenario.task.needs_target_scale:
         problem = "the scenario must give the scale of the targets, as no site sees all targets"
         fix = "set task.mean and task.deviation"
@@ -329,7 +325,7 @@ def load_twin_data(
         return build_site_federation(scenario, studies.catalogue, {name: studies.shard})
     if twin.files_per_patient and values["data"].get("use") == "images":
         # The site's files_per_patient takes precedence over the organiser's grouping.
-        values = {**values, "data": values["data"] | {"block": None, "group_pattern": None}}
+        values = {**values, "data": values["data"] | {"block": None}}
     scenario = load_site_scenario(values, path, locate_data(twin, values["data"]), cache)
     if scenario.privacy:
         refuse_blocks(twin.files_per_patient, f"{SITE_FILE}: twins.{name}.files_per_patient")

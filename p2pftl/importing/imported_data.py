@@ -1,63 +1,79 @@
-"""The description of a data folder from which a starter scenario is written."""
+"""What the importer has understood of a data folder."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, Self, TypeVar
 
-from p2pftl.core import codes
-from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Sample
-from p2pftl.data.faults import Fault
-from p2pftl.data.findings import SkipReason, WarningCollector
+from p2pftl.data.annotations import AnnotatedImage
+from p2pftl.data.findings import DataWarning, SkipReason
 
 Item = TypeVar("Item")
 Row = Mapping[str, str]
+"""The cells of one case, by column. Paths are relative to the data folder."""
 
 
-@dataclass(frozen=True)
-class RecognisedData:
-    """The detected format and layout of a data folder, for a scenario's `data` section.
+@dataclass(frozen=True, repr=False)
+class ImportedData:
+    """The cases of a data folder, and the `data` section of a scenario that reads them.
 
     Attributes:
-        path: folder that the source reads
-        patients: number of patients, or a lower bound if only a sample of the files was read
-        has_patients: whether the patient of each image is known
-        keys: further keys of the source; `manifest` is a Path
-        table: rows of a table that the source needs and that is still to be written
-        columns: columns of a table that the user must write, "" if none is missing
-        origins: patient, site, scanner and split of each line or file, if these are known. A
-            picture also has its file and label.
-        classes: the names of the labels in `origins`, if each picture has one class
-        left_out: counted phrases for the files that will not be read
+        use: name of the data source
+        path: the data folder or .npz file
+        layout: where the labels are, such as "in class folders"
+        rows: a row for each case, or none if the source needs no table
+        keys: further keys of the source
+        id_column: the column that identifies a case
+        stated: the columns of `rows` that the user's own files give, each with its origin
+        tables: the user's tables that were read
+        unused_tables: the other tables
+        boxes: the boxes of each picture in pixels, by its cell `file`
+        categories: the categories of `boxes`
+        is_dicom: whether DICOM headers name the patients
+        patient_origin: how the patients or copies were found, unless `stated` says so
+        patient_pattern: the regular expression that has found them, or None
+        left_out: the files that have no row, with the reason
+        spare_rows: a row for each image that the user's table lacks, for a later import
+        notes: assumptions that the user should check
         image_side: the longest side of the sampled pictures in pixels, or 0 if unknown
-        has_large_boxes: whether the findings are so large that a detector learns from whole images
-        boxed_slices: the number of DICOM slices with a box
-        note: advice on another way to read the data, or ""
-        images: the files of the images or volumes, without their masks
-        faults: the files that are known to be faulty, which `left_out` does not count
     """
 
     use: str
-    found: str
     path: Path
-    patients: int
-    keys: Mapping[str, object] = field(default_factory=dict)
-    table: Sequence[Row] = field(default=(), repr=False)
-    columns: str = ""
-    origins: Sequence[Sample] = field(default=(), repr=False)
-    classes: Sequence[str] = field(default=(), kw_only=True)
-    has_patients: bool = False
-    left_out: Sequence[str] = ()
+    layout: str
+    rows: Sequence[Row] = ()
+    keys: Mapping[str, Any] = field(default_factory=dict)
+    id_column: str = "file"
+    stated: Mapping[str, str] = field(default_factory=dict)
+    tables: Sequence[Path] = ()
+    unused_tables: Sequence[Path] = ()
+    boxes: Mapping[str, AnnotatedImage] = field(default_factory=dict)
+    categories: Sequence[str] = ()
+    is_dicom: bool = False
+    patient_origin: str = ""
+    patient_pattern: str | None = None
+    left_out: Mapping[Path, SkipReason] = field(default_factory=dict)
+    spare_rows: Sequence[Row] = ()
+    notes: Sequence[DataWarning] = ()
     image_side: int = 0
-    has_large_boxes: bool = False
-    boxed_slices: int = 0
-    note: str = ""
-    images: Sequence[Path] = field(default=(), repr=False)
-    faults: Sequence[Fault] = ()
+
+    @property
+    def label_column(self) -> str:
+        """The column that a case cannot do without, or "" for boxes and targets."""
+        if self.boxes or "targets" in self.keys or not self.rows:
+            return ""
+        return "mask" if self.use == "volumes" else "label"
+
+    @property
+    def is_unlabelled(self) -> bool:
+        """Whether the user has yet to fill `label_column`."""
+        return bool(self.label_column) and not any(row[self.label_column] for row in self.rows)
+
+    def add_note(self, code: str, problem: str) -> Self:
+        """Return a copy with a further note."""
+        return replace(self, notes=(*self.notes, DataWarning(code, problem)))
 
 
 def sample_evenly(items: Sequence[Item], count: int) -> Sequence[Item]:
@@ -66,16 +82,6 @@ def sample_evenly(items: Sequence[Item], count: int) -> Sequence[Item]:
     return [items[k * len(items) // count] for k in range(count)]
 
 
-def summarize_exclusion_reasons(reasons: Iterable[SkipReason], noun: str = "image") -> list[str]:
-    """Return one phrase with a count for each distinct reason why items were left out."""
-    return [
-        f"{format_count(count, noun)}: {reason.text.removeprefix('left out: ')}"
-        for reason, count in Counter(reasons).items()
-    ]
-
-
-def add_faults_of_listing(data: RecognisedData, notes: WarningCollector) -> RecognisedData:
-    """Add the cases without a mask and the counts of other faulty table lines to a description."""
-    lines = [reason for reason in notes.reasons["lines"] if reason.code != codes.MISSING_MASK]
-    faults = [fault for fault in notes.skipped if fault.error.code == codes.MISSING_MASK]
-    return replace(data, left_out=summarize_exclusion_reasons(lines, "table line"), faults=faults)
+def format_cell(root: Path, *files: Path) -> str:
+    """Return the cell of a table that names some files in the folder `root`."""
+    return ";".join(file.relative_to(root).as_posix() for file in files)

@@ -1,4 +1,4 @@
-"""Propose a pattern that finds the patients in the file and folder names of pictures.
+"""Propose a pattern that finds the patients in the file and folder names of pictures or volumes.
 
 A *candidate* is a folder level, or the beginning of a file name: `58` in `58 (12).jpg`. It is taken
 for a patient if it forms many groups, of which none dominates a class, and if the groups hold
@@ -19,9 +19,13 @@ from typing import NamedTuple
 
 from p2pftl.data.cohort import Sample
 from p2pftl.data.files import natural_sort_key
-from p2pftl.data.sources.name_groups import COPIES, MIN_MATCHED_SHARE, GroupPattern, match_group
-from p2pftl.importing.layouts.names import SITE_WORD, is_image_folder_name, split_words
+from p2pftl.data.path_names import SITE_WORD, is_image, split_words
+from p2pftl.data.volumes.formats import get_suffix, is_volume_file
+from p2pftl.importing.layouts.names import is_image_folder_name
 
+COPIES = "image"
+"""The name of a captured part that identifies only an original image, and not its patient."""
+MIN_MATCHED_SHARE = 0.9
 MIN_GROUPS = 6
 MIN_UNNUMBERED_GROUPS = 12  # fewer plain words are more likely subclasses than people
 MIN_GROUPED_SHARE = 0.25  # of the original images, which must share their group with another
@@ -74,28 +78,37 @@ class NameGroups:
     """The groups that were found in the names of a data set.
 
     Attributes:
+        expression: captures the group in a path
         keys: the group of each image, or its path if it has none
         example: a path with the group in square brackets, and with 9 and x for digits and letters
         crossing: the number of groups that lie in several of the given splits
     """
 
-    pattern: GroupPattern
+    expression: re.Pattern[str]
     keys: Sequence[str]
     example: str
     crossing: int
 
+    @property
+    def are_patients(self) -> bool:
+        """Whether a group is a whole patient, and not only the copies of one image."""
+        return COPIES not in self.expression.groupindex
 
-def find_name_groups(
-    samples: Sequence[Sample], root: Path | None = None, classes: Sequence[str] = ()
-) -> NameGroups | None:
-    """Find patients or else augmented copies in the paths of samples, or return None.
+
+def match_group(expression: re.Pattern[str], path: str) -> str:
+    """Return what an expression captures in a path, or else its whole match, or ""."""
+    match = expression.search(path)
+    parts = [*filter(None, match.groups() or [match[0]])] if match else []
+    return "/".join(parts).casefold()
+
+
+def find_name_groups(samples: Sequence[Sample], classes: Sequence[str] = ()) -> NameGroups | None:
+    """Find patients or else augmented copies in the relative paths of samples, or return None.
 
     Args:
-        root: the folder that the pattern starts from, by default the one that holds all samples
         classes: the names of the samples' labels, if each image has one class
     """
-    root = root or Path(os.path.commonpath([Path(one.file).absolute().parent for one in samples]))
-    paths = [os.path.relpath(sample.file, root) for sample in samples]
+    paths = [sample.file for sample in samples]
     copies = _describe_copies(paths)
     original = copies.compile()
     images = [
@@ -111,11 +124,11 @@ def find_name_groups(
         keys = [match_group(expression, path) for path in paths]
         if _have_patient_sizes(images, keys):
             is_partial = _has_ungrouped_class(images, keys)
-            return _collect_groups(images, candidate.compile(folders, is_copy=is_partial), root)
+            return _collect_groups(images, candidate.compile(folders, is_copy=is_partial))
     stems = {(image.label, Path(image.path).stem.casefold()) for image in images}
     if len({(image.label, image.original) for image in images}) < len(stems):
         folders = _capture_restarting_folders(images, [image.original for image in images], 1)
-        return _collect_groups(images, copies.compile(folders, is_copy=True), root)
+        return _collect_groups(images, copies.compile(folders, is_copy=True))
     return None
 
 
@@ -134,7 +147,7 @@ def _describe_copies(paths: Sequence[str]) -> _Candidate:
     has_prefix = any(re.sub(f"^{_COPY_PREFIXES[0]}", "", name) != name for name in names)
     prefix = min(_COPY_PREFIXES, key=count_originals) if has_prefix else ""
     suffixes = [one for one in _COPY_SUFFIXES if any(re.search(one, name) for name in names)]
-    return _Candidate(prefix, "[^/]+?", "".join(f"(?:{one})?" for one in suffixes) + r"\.\w+$")
+    return _Candidate(prefix, "[^/]+?", "".join(f"(?:{one})?" for one in suffixes) + r"(?:\.\w+)?$")
 
 
 def _list_candidates(images: Sequence[_Image], prefix: str) -> Iterator[_Candidate]:
@@ -274,19 +287,19 @@ def _has_copies(images: Sequence[_Image]) -> bool:
     return any(image.original != Path(image.path).stem.casefold() for image in images)
 
 
-def _collect_groups(
-    images: Sequence[_Image], expression: re.Pattern[str], root: Path
-) -> NameGroups:
+def _collect_groups(images: Sequence[_Image], expression: re.Pattern[str]) -> NameGroups:
     keys = [match_group(expression, image.path) or image.path for image in images]
     places = {(key, image.sample.split) for image, key in zip(images, keys, strict=True)}
     crossing = sum(count > 1 for count in Counter(key for key, _ in places).values())
     match = next(filter(None, (expression.search(image.path) for image in images)))
-    return NameGroups(GroupPattern(expression, root), keys, _mask_example(match), crossing)
+    return NameGroups(expression, keys, _mask_example(match), crossing)
 
 
 def _mask_example(match: re.Match[str]) -> str:
     """Show the captured parts of a path without its text, which could identify a patient."""
-    stem, suffix = os.path.splitext(match.string)
+    path = Path(match.string)
+    suffix = get_suffix(path) if is_image(path) or is_volume_file(path) else ""
+    stem = match.string[: len(match.string) - len(suffix)]
     text = re.sub(r"\d", "9", re.sub(r"[^\W\d_]", "x", stem)) + suffix
     for number in range(match.re.groups, 0, -1):
         start, end = match.span(number)

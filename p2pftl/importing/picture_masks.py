@@ -1,70 +1,107 @@
-"""Describe pictures with masks, and find the structures in a sample of the masks."""
+"""Import pictures with masks, and find the structures in a sample of the masks."""
 
 from __future__ import annotations
 
+import os
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
 from p2pftl.core.errors import DataError
-from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Sample
 from p2pftl.data.findings import WarningCollector
-from p2pftl.data.sources.table_patients import unify_sample_patients
-from p2pftl.data.volumes.cases import Case, check_has_mask
-from p2pftl.data.volumes.picture_cases import list_picture_cases
+from p2pftl.data.npz_file import is_npz
+from p2pftl.data.path_names import is_image, list_parent_folder_names
+from p2pftl.data.volumes.cases import Case, parse_case
+from p2pftl.data.volumes.picture_cases import expand_archive
 from p2pftl.data.volumes.picture_masks import parse_label, read_picture_mask
 from p2pftl.data.volumes.pictures import read_picture
-from p2pftl.importing.imported_data import RecognisedData, add_faults_of_listing, sample_evenly
+from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
+from p2pftl.importing.layouts.label_tables import TableReader
+from p2pftl.importing.layouts.mask_pairs import name_structure, pair_masks
 from p2pftl.importing.name_patterns import MIN_UNNUMBERED_GROUPS
-from p2pftl.importing.pictures import describe_origins
 
 SAMPLED_MASKS = 300  # most slices show only some of the structures
 SAMPLED_PICTURES = 32
+STRAY_FILES = 2  # masks, or files of another format, that are too few to matter
 _BLACK = "#000000"
 
 
-def describe_picture_masks(path: Path, table: Path | None = None) -> RecognisedData:
-    """Return a `volumes` source for the pictures in a folder, a table or an .npz file.
+def pair_pictures(reader: TableReader) -> ImportedData | None:
+    """Pair the pictures with their masks, by a table or by their paths, or return None.
+
+    Raises:
+        DataError: E335 if the pairs are unclear, and the options ask for masks
+    """
+    options = reader.options
+    if tables := [one for one in reader.candidates if "mask" in one.sources]:
+        data = reader.import_tables("volumes", tables)
+        rows = [{"mask_names": _name_masks(row), **row} for row in data.rows]
+        return replace(data, layout=data.layout.replace("labelled", "named"), rows=rows)
+    root = reader.folder.root
+    files = [file for file in reader.folder.files if is_image(file) and not options.table]
+    base = Path(os.path.commonpath([file.parent for file in files])) if files else root
+    try:
+        pairs = pair_masks(list_parent_folder_names(base, files), str(root))
+    except DataError:
+        if options.task:
+            raise
+        return None
+    rows = []
+    for picture, found in pairs.items():
+        masks = {m: name for m, name in found.items() if m.is_relative_to(options.labels or root)}
+        cells = {"mask": format_cell(root, *masks), "mask_names": ";".join(masks.values())}
+        rows.append({"file": format_cell(root, picture), **cells})
+    if sum(bool(row["mask"]) for row in rows) <= (0 if options.task else STRAY_FILES):
+        # Each .npz file holds its pictures together with their masks.
+        archives = [
+            file for file in reader.folder.files if is_npz(file) and len(files) <= STRAY_FILES
+        ]
+        rows = [
+            {**dict.fromkeys(("file", "mask"), format_cell(root, file)), "split": split}
+            for file, split in reader.folder.find_splits_of_files(archives).items()
+        ]
+    return ImportedData("volumes", root, "paired by their names", rows) if rows else None
+
+
+def add_picture_structures(data: ImportedData) -> ImportedData:
+    """Add the keys that the source `volumes` needs for the result of `pair_pictures`.
 
     Raises:
         DataError: E3xx if no picture has a readable mask
     """
     notes = WarningCollector()
-    listing = list_picture_cases(str(path), str(table) if table else None, notes)
-    cases = listing.cases
-    for case in cases:
-        with notes.skip_on_error("cases", file=case.image):
-            check_has_mask(case)
-    keys: dict[str, object] = {"manifest": table} if table else {}
-    keys["pictures"] = True
-    count = len(listing.labels)
-    if not listing.labels:
-        structures = _name_structures_by_paths(cases) or _name_structures_by_labels(cases)
-        keys["structures"] = structures
-        count = len(structures)
-    origins = [
-        Sample(str(case.image), 0, 0, case.patient, split=case.split, site=case.site)
-        for case in cases
-    ]
-    if listing.names_patients:
-        origins = unify_sample_patients(origins)
-    found = f"{format_count(len(cases), 'image')} with masks of {format_count(count, 'structure')}"
-    data = RecognisedData(
-        "volumes",
-        found + describe_origins(origins, listing.names_patients),
-        path,
-        len({one.patient for one in origins}),
-        keys | _choose_window(cases),
-        origins=origins,
-        has_patients=listing.names_patients,
-        images=[case.image for case in cases if not case.row],
-    )
-    return add_faults_of_listing(data, notes)
+    cases = []
+    for case in sample_evenly(list_imported_cases(data), SAMPLED_MASKS):
+        with notes.skip_on_error("cases"):
+            cases += expand_archive(case, False, notes)
+    if not cases:
+        raise notes.make_no_usable_data_error("picture with a mask", str(data.path))
+    return replace(data, keys=choose_picture_keys(cases))
+
+
+def choose_picture_keys(cases: Sequence[Case]) -> dict[str, object]:
+    """Return the keys of the source `volumes` for a sample of pictures with masks."""
+    structures = _name_structures_by_paths(cases) or _name_structures_by_labels(cases)
+    return {"pictures": True, "structures": structures, **choose_picture_window(cases)}
+
+
+def list_imported_cases(data: ImportedData) -> list[Case]:
+    """Return the cases of the valid rows, as the source `volumes` will read them."""
+    cases = []
+    for number, row in enumerate(data.rows, 1):
+        with suppress(DataError):  # the source reports it
+            cases.append(parse_case(row, data.path, f"{data.path}: case", number))
+    return cases
+
+
+def _name_masks(row: Row) -> str:
+    masks = (os.path.splitext(mask)[0] for mask in row["mask"].split(";"))
+    return ";".join(name_structure(mask, row["file"]) for mask in masks)
 
 
 def _name_structures_by_paths(cases: Sequence[Case]) -> dict[str, str]:
@@ -124,7 +161,7 @@ def _measure_labels(
         notes.raise_collected_errors()
 
 
-def _choose_window(cases: Sequence[Case]) -> dict[str, object]:
+def choose_picture_window(cases: Sequence[Case]) -> dict[str, object]:
     """Return the setting `window` for pictures of more than 8 bits, and else {}."""
     limits = []
     for case in sample_evenly(cases, SAMPLED_PICTURES):

@@ -375,7 +375,7 @@ def _check_scenario(
     document: Document, path: Path, suffix: str = "", *, skip_source_task: bool
 ) -> Scenario:
     """Build and validate a scenario from parsed YAML. `suffix` is added to its name."""
-    document = drop_removed_keys(expand_method(_expand_data_paths(document)))
+    document = drop_removed_keys(expand_method(expand_data_paths(document)))
     value = {"name": _derive_name(path), **document.value}
     if suffix:
         value = {key: part for key, part in value.items() if key not in ("variants", "seeds")}
@@ -442,7 +442,7 @@ def _split_path(conflict: Conflict) -> KeyPath:
     return tuple(conflict.path.split(".")) if isinstance(conflict.path, str) else conflict.path
 
 
-def _expand_data_paths(document: Document) -> Document:
+def expand_data_paths(document: Document) -> Document:
     """Replace $P2PFTL_DATA at the start of paths; raise E135 for any other variable."""
     folder = os.environ.get("P2PFTL_DATA")
     for path, text in iterate_strings(document.value):

@@ -29,9 +29,9 @@ from p2pftl.data.files import describe_file_by_position, resize_to_square, trans
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.image_file import ImageMetadata, PictureDecoder
 from p2pftl.data.near_copies import find_near_copies
+from p2pftl.data.path_names import is_image
 from p2pftl.data.patients import FINGERPRINT_BYTES, make_sample_identity
 from p2pftl.data.sources.images import Images, select_images
-from p2pftl.importing.layouts.image_folder import is_image
 from p2pftl.learning.lda.projection import Projection, count_projected_dims, fit_projection
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT

@@ -19,32 +19,36 @@ class RemovedKey:
     """A scenario key that no longer exists.
 
     Attributes:
-        policy: name of the policy that had the key, or None if the section is not a policy. Other
+        policies: names of the policies that had the key, with None for a plain section. Other
             policies, such as a user's class, may have a key of the same name.
         harmless: the values with which the key is ignored
         fix: what a user who has set another value should do
     """
 
-    policy: str | None
+    policies: tuple[str | None, ...]
     harmless: tuple[object, ...]
     fix: str
 
 
 def _make_constant(policy: str | None, value: object) -> RemovedKey:
-    return RemovedKey(policy, (value,), f"delete it: the value is now always {value}")
+    return RemovedKey((policy,), (value,), f"delete it: the value is now always {value}")
 
+
+_IMPORT = "`p2pftl import SCENARIO.yaml` replaces it by a column in a table of the cases"
 
 REMOVED_KEYS = {
     "aggregator.iterations": _make_constant("geometric_median", 8),
     "cloud.linkage": _make_constant("clustered", "complete"),
     "codec.block": _make_constant("int8", 256),
+    "data.group_pattern": RemovedKey(("images", "coco_boxes", "volumes"), (None,), _IMPORT),
+    "data.site_by": RemovedKey(("volumes",), ("institute",), _IMPORT),
     "knowledge.towards": _make_constant("lda", "diagonal"),
     "metrics.bins": _make_constant("calibration_error", 15),
     "mixing.tau": _make_constant("similarity", 1),
     "training.own_prior": RemovedKey(
-        None, (False,), "delete it; to favour one of two classes, set evaluate.threshold"
+        (None,), (False,), "delete it; to favour one of two classes, set evaluate.threshold"
     ),
-    "transfer.mu": RemovedKey(None, (), "set training.proximal instead"),
+    "transfer.mu": RemovedKey((None,), (), "set training.proximal instead"),
 }
 """The removed keys, as SECTION.KEY."""
 
@@ -95,8 +99,10 @@ def _drop_from_section(section: object, path: KeyPath, document: Document) -> ob
     kept = {}
     for key, value in section.items():
         removed = REMOVED_KEYS.get(f"{path[0]}.{key}")
-        if removed is None or removed.policy != section.get("use"):
-            kept[key] = value
+        if removed is None or section.get("use") not in removed.policies:
+            # The data source `domains` holds other data sources.
+            is_data = path[0] == "data"
+            kept[key] = _drop_from_section(value, (*path, key), document) if is_data else value
         elif value not in removed.harmless:
             problem = "this key was removed"
             raise make_scenario_error(

@@ -16,7 +16,7 @@ from p2pftl.data.sources.boxes import CocoBoxes
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.hospital.site_plan import load_site_scenario
-from p2pftl.importing.layouts.image_folder import is_image
+from p2pftl.data.path_names import is_image
 from p2pftl.importing.layouts.names import find_split_in_path
 from p2pftl.importing.name_patterns import find_name_groups
 from p2pftl.importing.starter.template import write_starter_scenario

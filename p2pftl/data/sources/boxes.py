@@ -16,10 +16,12 @@ from annotated_types import Ge, Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.annotations import AnnotatedImage, BoxAnnotations, Edges
+from p2pftl.data.annotations import AnnotatedImage, BoxAnnotations, Edges, clean_boxes
+from p2pftl.data.archives import is_folder
 from p2pftl.data.boxes import BoxCohort, Boxes, label_images
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import check_for_renamed_classes
+from p2pftl.data.coco_file import read_coco_file
 from p2pftl.data.cohort import Catalogue, Sample, SiteSource, Window
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.slice_header import SliceHeader
@@ -31,15 +33,22 @@ from p2pftl.data.dicom.voc_files import (
 from p2pftl.data.findings import (
     SkipReason,
     WarningCollector,
+    make_import_error,
     raise_if_error,
     summarize_skip_reasons,
 )
 from p2pftl.data.image_file import ImageMetadata
-from p2pftl.data.manifest import ManifestRow
+from p2pftl.data.import_record import count_unlisted_files, is_imported
+from p2pftl.data.manifest import ManifestRow, list_table_paths
+from p2pftl.data.path_names import is_image, normalise_path
 from p2pftl.data.patients import hash_samples
+from p2pftl.data.plain_layouts import (
+    ORIGIN_COLUMNS,
+    check_no_table_is_ignored,
+    check_table_needs_no_guess,
+)
 from p2pftl.data.series_boxes import SlicePlacement
 from p2pftl.data.slice_geometry import SliceOrientation, compute_letterbox_placement
-from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.images import Images, check_ct_pictures_are_grey
@@ -48,16 +57,11 @@ from p2pftl.data.sources.listing import (
     Listing,
     explain_missing_patients,
 )
-from p2pftl.data.sources.name_groups import NameGroupedSource
 from p2pftl.data.stored_scan import PixelSize, StoredScan
-from p2pftl.importing.layouts.boxes import divide_coco_files, list_unannotated, read_box_annotations
-from p2pftl.importing.layouts.image_folder import list_image_folder
 
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
 MIN_BOX_SIDE = 2  # pixels at `size`
-_NO_PATIENTS = explain_missing_patients(
-    'put a table file,patient into the data folder, or add "patient" to the images of a COCO file'
-)
+_NO_PATIENTS = explain_missing_patients('add "patient" to the images of the COCO file')
 _TINY = SkipReason(
     codes.INVALID_LABEL,
     f"have a box of less than {MIN_BOX_SIDE} pixels at data.size; check the box, or raise the size",
@@ -209,19 +213,19 @@ class DicomBoxes(DicomSource):
 
 
 @dataclass(frozen=True)
-class CocoBoxes(FileSource, NameGroupedSource):
-    """Image files with bounding boxes from COCO, Pascal VOC or YOLO files.
+class CocoBoxes(FileSource):
+    """Image files with bounding boxes in a COCO file.
 
     Images are read as 8-bit grey or RGB and resampled (not cropped) to a square. If the image
     entries have a "patient" field, the split keeps each patient together. Otherwise single images
     are split. Identical images always stay together. The fields "site" and "scanner" are used by
     the splits of the same names, and "split" assigns an image to train, val or test. Boxes with
-    "iscrowd" or "ignore" count neither as findings nor as background. For Pascal VOC and YOLO, a
-    table in `path` with the column `file` can give the patient, site, scanner and split.
+    "iscrowd" or "ignore" count neither as findings nor as background. `p2pftl new` converts Pascal
+    VOC and YOLO files.
 
     Attributes:
         path: folder of the images
-        annotations: a COCO file, or a folder of annotation files. By default, `path` is searched.
+        annotations: the COCO file. Each `file_name` in it is relative to `path`.
         classes: names of the categories to detect, in label order. By default all categories are
             used, in the order of the file.
         size: side length in pixels to which the images are resampled
@@ -291,7 +295,13 @@ class CocoBoxes(FileSource, NameGroupedSource):
             raise notes.make_no_usable_data_error("image", self.annotations or self.path)
         self._image_source.check_images([*facts.values()], _STRETCHED, self.path, notes)
         has_patients = any(listed[item.index].patient for item in items)
-        if not has_patients:
+        if has_patients:
+            unnamed = sum(not listed[item.index].patient for item in items)
+            problem = "have no patient, and are split as single images"
+            notes.add_counted_warning(
+                codes.PATIENT_IDENTITY, problem, unnamed, len(items), "images"
+            )
+        else:
             notes.findings.append(_NO_PATIENTS)
         return _BoxListing(
             items,
@@ -304,27 +314,6 @@ class CocoBoxes(FileSource, NameGroupedSource):
             is_colour=self.reads_colour,
             kinds={index: _number_boxes(listed[index], classes) for index in facts},
         )
-
-    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
-        """Divide the entries of the COCO files by their field "patient", or else by image."""
-        annotations = self._read_annotations(WarningCollector())
-        patients = divide_coco_files(annotations, list_image_folder(self.path), classes[1:])
-        return {key: partial(self._read_patient, own, classes) for key, own in patients.items()}
-
-    def _read_patient(
-        self, images: Mapping[int, AnnotatedImage], classes: tuple[str, ...]
-    ) -> Listing:
-        notes = WarningCollector()
-        files = [ListedFile(image.file, image.where) for image in images.values()]
-        results = self.open_patient_cache().decode_and_index(self._image_source.decoder, files)
-        listing = Listing([], notes, "images", self.path, classes)
-        for (index, image), result in zip(images.items(), results, strict=True):
-            with notes.skip_on_error("files"):
-                facts = raise_if_error(result)
-                edges = self._place_boxes(image, facts, notes)
-                listing.items.append(self._make_item(image, index, facts, edges, classes[1:]))
-            listing.group = "patient" if image.patient else "image"
-        return listing
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] or [N, 3, size, size] uint8.
@@ -360,15 +349,25 @@ class CocoBoxes(FileSource, NameGroupedSource):
 
     def _read_annotations(self, notes: WarningCollector) -> BoxAnnotations:
         """Read the boxes, and check that they have the declared classes."""
-        where = self.annotations or self.path
-        folder = list_image_folder(self.path)
-        annotations = read_box_annotations(folder, self.annotations, notes, self.classes)
-        if annotations is None:
-            problem = "found no COCO, Pascal VOC or YOLO boxes for the images"
-            fix = "set data.annotations to the COCO file, or to the folder of the annotation files"
-            raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
+        root = normalise_path(self.path)
+        files = list_table_paths(self.path)
+        where = self.annotations
+        if not where or is_folder(normalise_path(where)):
+            problem = "a run reads boxes from one COCO file, but data.annotations names none"
+            raise make_import_error(problem, self.path, "name the COCO file")
+        annotations = read_coco_file(
+            normalise_path(where), where, lambda image: replace(image, file=root / image.file)
+        )
+        annotations = clean_boxes(annotations, self.classes)
+        images = annotations.images
+        listed = [image.file for image in images]
+        if not is_imported(where):
+            named = {key for key in ORIGIN_COLUMNS if any(getattr(one, key) for one in images)}
+            check_table_needs_no_guess(root, listed, where, "split" in named)
+            if "patient" not in named:
+                check_no_table_is_ignored(files, {"label", *named}, self.path)
         notes.findings += annotations.warnings
-        notes.reasons["files"] += list_unannotated(folder, annotations)
+        count_unlisted_files([*filter(is_image, files)], {*listed}, root, where, notes)
         # A single site may lack a declared category, but a complete data set may not.
         categories = annotations.categories
         missing = [name for name in self.classes if name not in categories]
@@ -421,7 +420,7 @@ class CocoBoxes(FileSource, NameGroupedSource):
             image.where,
             fingerprints=(facts.fingerprint,),
             content=(facts.fingerprint, image.size, [box.edges for box in image.boxes], kinds),
-            patient=image.patient or f"image {index}",
+            patient=image.patient or f"image {image.original or index}",
             names=(image.patient or name,),
             row=ManifestRow(
                 image.where, image.file, "", "", image.split, image.scanner, site=image.site

@@ -20,7 +20,7 @@ from p2pftl.data.dicom.folder import COPY
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import SkipReason, WarningCollector
 from p2pftl.data.patients import merge_linked_patient_keys
-from p2pftl.data.sources import by_patient, name_groups
+from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
     drop_test_copies,
@@ -53,7 +53,6 @@ class FileSource(SiteSource):
     def find_items(self) -> Listing:
         """Find and decode the images or volumes, and record the faults of single files."""
 
-    @abstractmethod
     def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
         """Return a reader for each patient's key, which holds only that patient's input.
 
@@ -67,14 +66,9 @@ class FileSource(SiteSource):
         Raises:
             DataError: E301 without usable items, E302, E305, E306, E333, and those of `find_items`
         """
-        pattern = name_groups.read_group_pattern(self)
         listing = self.find_items()
-        if pattern:
-            name_groups.group_by_names(listing, pattern)
         if self.independent_patients:
-            return self._list_each_patient(listing, pattern)
-        if pattern and not self.at_site:  # a site's split must not change when files are added
-            name_groups.discard_leaking_split(listing)
+            return self._list_each_patient(listing)
         notes = listing.notes
         self._unify_names(listing)
         found = listing.items
@@ -94,9 +88,7 @@ class FileSource(SiteSource):
             )
         return self._build_catalogue(listing, classes)
 
-    def _list_each_patient(
-        self, survey: Listing, pattern: name_groups.GroupPattern | None
-    ) -> Catalogue:
+    def _list_each_patient(self, survey: Listing) -> Catalogue:
         """Read and clean each patient alone. The survey only gives warnings and objections."""
         notes = survey.notes
         classes = self._name_classes_of_survey(survey)
@@ -104,8 +96,6 @@ class FileSource(SiteSource):
         readers = {key: own for key, own in division.items() if not isinstance(own, DataError)}
         keys = sorted(readers, key=lambda key: (natural_sort_key(key), key))
         patients = [own for key in keys if (own := by_patient.read_patient(key, readers[key]))]
-        if pattern:
-            patients = name_groups.join_separate_listings(patients, pattern)
         items = [item for own in patients for item in self._clean_patient(own, classes, notes)]
         by_patient.sort_like_survey(items, survey)
         notes.raise_collected_errors()

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
@@ -23,7 +22,7 @@ from p2pftl.data.archives import (
     open_file,
 )
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.cells import normalize_category
+from p2pftl.data.class_folders import FolderLevels, read_class_folders
 from p2pftl.data.cohort import (
     Cohort,
     DataSource,
@@ -50,16 +49,19 @@ from p2pftl.data.image_file import (
     ImageMetadata,
     PictureDecoder,
 )
+from p2pftl.data.import_record import count_unlisted_files, is_imported
 from p2pftl.data.manifest import (
     Manifest,
     ManifestRow,
     check_has_table,
     list_table_paths,
+    parse_manifest,
 )
+from p2pftl.data.path_names import is_image, normalise_path
 from p2pftl.data.patients import (
     name_patient_by_path,
 )
-from p2pftl.data.sources import by_patient
+from p2pftl.data.plain_layouts import check_table_needs_no_guess
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.listing import (
     NO_PATIENTS_NAMED,
@@ -68,26 +70,8 @@ from p2pftl.data.sources.listing import (
     Listing,
     explain_missing_patients,
 )
-from p2pftl.data.sources.name_groups import NameGroupedSource
 from p2pftl.data.stored_scan import PixelSize, Rescanner, StoredScan
-from p2pftl.data.tables import Table, read_table
-from p2pftl.importing.layouts.class_folders import FolderLevels
-from p2pftl.importing.layouts.image_folder import (
-    MASK,
-    ImageFolder,
-    is_image,
-    list_image_folder,
-    list_parent_folder_names,
-    normalise_path,
-)
-from p2pftl.importing.layouts.label_tables import (
-    TableReader,
-    list_files_in_table,
-    merge_one_hot_columns,
-)
-from p2pftl.importing.layouts.labels import divide_class_folders, read_image_labels
-from p2pftl.importing.layouts.masks import is_named_as_mask
-from p2pftl.importing.layouts.names import find_split_in_path
+from p2pftl.data.tables import read_table
 
 MIN_GREY_LEVELS = 48  # out of 256, that 16-bit images must keep after conversion
 _OTHER_FORMAT = SkipReason(codes.UNREADABLE_IMAGE, "left out: not a supported image format")
@@ -98,22 +82,21 @@ _FILLED = SkipReason(codes.IMAGE_CONVERTED, "filled: they are not square, and ge
 
 
 @dataclass(frozen=True)
-class Images(FileSource, NameGroupedSource):
+class Images(FileSource):
     """PNG, JPEG, BMP, TIFF, WebP or PGM files as 8-bit grey or RGB, resampled to a square.
 
     Images are not cropped. Grey is luma (ITU-R 601-2). Transparent pixels are blended with black.
 
     Attributes:
-        path: folder of the images, with one folder per class or with a table of labels. Train, val
-            and test folders are kept as the split, and masks are left out. A zip file counts as a
-            folder.
+        path: folder of the images. Without `manifest`, it has one folder per class, possibly inside
+            the folders train, val and test. A zip file counts as a folder.
         manifest: CSV table `file,label[,patient][,split][,scanner]`. `file` is an image or the
             folder of one patient, relative to `path` (by default, to the table's folder). Images
             share one label if they are in the same listed folder, or have the same value in a
             column `study`.
         size: side length in pixels to which the images are resampled
-        folders: meaning of the folder levels under `path`, not counting wrapper, split and `images`
-            folders. null recognises the layout, and stops with a question if it is ambiguous.
+        folders: meaning of the folder levels under `path`, not counting train, val and test. null
+            means `class`, but stops if the folder also has a table or masks that would be ignored.
         classes: class names in label order
         targets: numeric manifest columns to predict instead of `label`: 0 or 1 for `task:
             multilabel`, any number for `task: regression`. An empty cell is an unknown value.
@@ -198,47 +181,9 @@ class Images(FileSource, NameGroupedSource):
         self.check_images([*facts.values()], _STRETCHED if self.stretch else _FILLED, root, notes)
         return self._build_listing(rows, facts, manifest, notes)
 
-    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
-        """Divide the lines of the table, or else the class folders, by patient."""
-        by_patient.refuse_blocks(self.block)
-        root = self._root
-        if self.manifest:
-            table = read_table(self.manifest, allow_ragged=True, allow_line_breaks=False)
-            tables = by_patient.divide_table(table, root, _find_key_of_unnamed_line)
-            return {
-                key: partial(self._read_patient_table, own, classes) for key, own in tables.items()
-            }
-        files = list_table_paths(str(root))
-        folder = ImageFolder(root, files, list_parent_folder_names(root, filter(is_image, files)))
-        rows = divide_class_folders(folder, self.folders, classes)
-        return {key: partial(self._read_patient, own, classes) for key, own in rows.items()}
-
     @property
     def _root(self) -> Path:
         return normalise_path(self.path or Path(self.manifest or "").parent)
-
-    def _read_patient_table(self, table: Table, classes: Sequence[str]) -> Listing:
-        table = merge_one_hot_columns(table, self.targets)
-        manifest = by_patient.parse_patient_table(table, str(self._root), self)
-        if "split" not in table.columns:
-            folders = list_parent_folder_names(self._root, [row.file for row in manifest.rows])
-            rows = (replace(r, split=find_split_in_path(folders[r.file])) for r in manifest.rows)
-            manifest = replace(manifest, rows=tuple(rows))
-        return self._read_patient(manifest, classes)
-
-    def _read_patient(self, manifest: Manifest, classes: Sequence[str]) -> Listing:
-        notes = WarningCollector()
-        rows = _list_table_images(manifest, notes)
-        folders = list_parent_folder_names(self._root, [row.file for row in rows])
-        rows = [row for row in rows if not is_named_as_mask(row.file, folders[row.file], classes)]
-        files = [ListedFile(row.file, row.where) for row in rows]
-        results = self.open_patient_cache().decode_and_index(self.decoder, files)
-        facts = {
-            row.file: result
-            for row, result in zip(rows, results, strict=True)
-            if isinstance(result, ImageMetadata)
-        }
-        return self._build_listing(rows, facts, manifest, notes)
 
     def _build_listing(
         self,
@@ -336,45 +281,38 @@ class Images(FileSource, NameGroupedSource):
 
     def _list_rows(self, root: str, notes: WarningCollector) -> tuple[list[ManifestRow], Manifest]:
         """List the images with their labels, and return the manifest that they come from."""
-        folder = self._list_folder(root)
-        reader = TableReader(folder, notes, self.targets, self.at_site, self.columns)
-        needs_table = self.targets or self.columns.covariates
-        if needs_table and not self.manifest and (self.folders or not reader.find_label_tables()):
-            check_has_table(self.targets, None, self.columns)
-        labels = read_image_labels(
-            reader, self.manifest, self.folders, self.classes or (), find_patients=not self.block
-        )
-        manifest = labels.manifest
-        notes.findings += manifest.findings
-        if labels.class_folders:
-            _check_other_files(folder, root, notes)
-        elif not self.manifest:
-            problem = "the labels are read from a table that was found in the data folder"
-            notes.findings.append(DataWarning(codes.INVALID_LABEL, problem))
-        # Without `path`, the manifest's folder may hold unrelated images.
-        notes.reasons["files"] += [why for why in labels.left_out if self.path or why == MASK]
-        if not manifest.rows:
-            notes.raise_collected_errors()
-            raise DataError(
-                codes.TOO_FEW_CLASSES,
-                f"no images in {self.folders or 'class'} folders",
-                where=root,
-                fix="put each image in the folder of its class, or add a table file,label",
+        check_has_table(self.targets, self.manifest, self.columns)
+        files = []
+        if self.path:  # without it, the manifest's folder may hold unrelated images
+            if find_archive(self._root) and not is_folder(self._root):
+                open_file(self._root, root, FILE_CAP)  # raises the error for a bad zip file
+            files = list_table_paths(self.path)
+        if not self.manifest:
+            _check_other_files(files, root, notes)
+            manifest = read_class_folders(
+                self._root, files, self.folders, self.get_declared_classes(), notes
             )
-        # Files of other formats in class folders have been counted above.
-        rows = _list_table_images(manifest, WarningCollector() if labels.class_folders else notes)
-        named = {row.file for row in manifest.rows}
-        return [r for r in rows if r.file in named or r.file not in folder.left_out], manifest
-
-    def _list_folder(self, root: str) -> ImageFolder:
-        path = normalise_path(root)
-        files = None
-        if self.path is None:
-            files = list_files_in_table(path)
-            path = path.parent
-        elif find_archive(path) and not is_folder(path):
-            open_file(path, root, FILE_CAP)  # raises the specific error for a bad zip file
-        return list_image_folder(path, self.classes or (), files=files)
+            return _list_table_images(manifest, WarningCollector()), manifest
+        table = read_table(self.manifest, allow_ragged=True)
+        manifest = parse_manifest(
+            table,
+            str(self._root),
+            self.targets,
+            allow_ids=False,
+            at_site=self.at_site,
+            further=self.columns,
+            notes=notes,
+        )
+        notes.findings += manifest.findings
+        rows = _list_table_images(manifest, notes)
+        listed = [row.file for row in rows]
+        if not is_imported(self.manifest):
+            check_table_needs_no_guess(self._root, listed, self.manifest, "split" in table.columns)
+        images = [*filter(is_image, files)]
+        count_unlisted_files(
+            images, {*listed, *manifest.left_out}, self._root, self.manifest, notes
+        )
+        return rows, manifest
 
     def check_images(
         self,
@@ -447,13 +385,12 @@ class Images(FileSource, NameGroupedSource):
             return "block", [row.bag for row in rows]
         if self.block:
             return "block", _group_image_blocks(rows, self.block)
-        return "image", [str(i) for i in range(len(rows))]
+        return "image", [f"\0{row.original}" if row.original else str(row.file) for row in rows]
 
     def _explain_missing_patients(self, group: Group) -> DataWarning:
         if group == "image":
             return explain_missing_patients(
-                "set data.block or data.group_pattern, or name the patients in a table or as the"
-                " third item of a dataset"
+                "set data.block, or name the patients in a table or as the third item of a dataset"
             )
         blocks = f"blocks of {self.block} files" if self.block else "studies or series, as blocks,"
         return DataWarning(
@@ -469,11 +406,6 @@ def check_ct_pictures_are_grey(source: DataSource) -> None:
         problem = "a CT window is declared, but the images are read in colour"
         fix = "set data.colour: false, or remove data.hu_window"
         raise DataError(codes.UNREADABLE_IMAGE, problem, where="data.hu_window", fix=fix)
-
-
-def _find_key_of_unnamed_line(path: Path, cells: Mapping[str, str]) -> str:
-    """Return a line's study or series, or else its path, to stand in for the patient."""
-    return normalize_category(cells.get("study", cells.get("series", ""))) or str(path)
 
 
 def _make_item(row: ManifestRow, image: ImageMetadata, patient: str, name: str) -> ListedItem:
@@ -517,16 +449,16 @@ def select_images(paths: Sequence[Path], where: str, notes: WarningCollector) ->
     return [*filter(is_image, paths)]
 
 
-def _check_other_files(folder: ImageFolder, root: str, notes: WarningCollector) -> None:
+def _check_other_files(files: Sequence[Path], root: str, notes: WarningCollector) -> None:
     """Count the files that are not images, and raise E301 for a dead link to a class folder."""
-    if any(not path.suffix and path.is_symlink() and not path.exists() for path in folder.files):
+    if any(not path.suffix and path.is_symlink() and not path.exists() for path in files):
         raise DataError(
             codes.DATA_NOT_FOUND,
             "the image folder has a link to a folder that does not exist",
             where=root,
             fix="remove the link, or restore the folder",
         )
-    select_images(folder.files, root, notes)
+    select_images(files, root, notes)
 
 
 def _list_table_images(manifest: Manifest, notes: WarningCollector) -> list[ManifestRow]:

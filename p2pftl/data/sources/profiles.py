@@ -87,8 +87,7 @@ def count_patients(
     return DataProfile(
         len(patients),
         _count(
-            [catalogue.classes[k] for k in _find_classes(source, catalogue, own)]
-            for own in patients
+            [catalogue.classes[k] for k in find_classes(source, catalogue, own)] for own in patients
         ),
         _count([kernel or s.acquisition or s.kernel for s in own] for own in patients),
         _count([f"{value:.3g} mm" for value in own] for own in thicknesses),
@@ -130,7 +129,8 @@ def average_histograms(shares: Floats, digits: int = 4) -> tuple[float, ...] | N
     return tuple(shares.mean(0).round(digits).tolist()) if len(shares) else None
 
 
-def _find_classes(source: DataSource, catalogue: Catalogue, samples: Sequence[Sample]) -> set[int]:
+def find_classes(source: DataSource, catalogue: Catalogue, samples: Sequence[Sample]) -> set[int]:
+    """Return the indices of the classes, positive labels or structures that samples have."""
     if source.has_masks:
         return source.find_present_classes(samples) if isinstance(source, SiteSource) else set()
     if source.targets:

@@ -4,22 +4,16 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import replace
 from itertools import combinations
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.cohort import Sample
 from p2pftl.data.files import natural_sort_key
-from p2pftl.data.findings import WarningCollector
+from p2pftl.data.findings import WarningCollector, make_import_error
 from p2pftl.data.patients import normalize_patient_id
 from p2pftl.data.sources.listing import ListedItem
 
 _MERGED = "have several spellings, such as 7, 7.0 and 007, which count as one patient"
-_RESTARTED = (
-    "occur at several sites whose numbering starts anew, and count as different patients; if they"
-    " are the same people, rename the column of the sites to scanner"
-)
 _SHARED = (
     "occur at several {}s, and count as one patient each; if they are different people, give"
     " them different ids"
@@ -35,7 +29,7 @@ def unify_patient_ids(
 ) -> None:
     """Decide which patient ids of a table mean the same person, and give them one key.
 
-    Spellings such as 7 and 007 are merged. Ids that restart at each site are kept apart.
+    Spellings such as 7 and 007 are merged.
 
     `ListedItem.names` keeps the spelling of the table, because a live site's records hold hashes
     of these names.
@@ -44,6 +38,9 @@ def unify_patient_ids(
         items: items whose patients are named by a table or an annotation file
         dicom_ids: the PatientIDs in the headers. If these include 7 and 007, they are two people.
         sites: the site of each item, by default that of its manifest row
+
+    Raises:
+        DataError: E335 if the ids start anew at each site
     """
     ids = [item.row.patient or item.patient for item in items]
     in_headers = Counter(map(normalize_patient_id, {*dicom_ids} & {*ids}))
@@ -58,26 +55,22 @@ def unify_patient_ids(
 
     sites = sites or [item.row.site for item in items]
     scanners = [item.row.scanner for item in items]
+    _check_ids_do_not_restart(keys, sites)
     if shared := _count_shared_ids(keys, sites):
-        if _numbering_restarts(keys, sites):
-            warn_about_ids(_RESTARTED, shared)
-            keys = _prefix_with_sites(keys, sites)
-        else:
-            warn_about_ids(_SHARED.format("site"), shared)
+        warn_about_ids(_SHARED.format("site"), shared)
     elif _count_shared_ids(keys, scanners) and _numbering_restarts(keys, scanners):
         # The same patients are often scanned on two scanners, so the ids are not separated.
         warn_about_ids(_SHARED.format("scanner"), _count_shared_ids(keys, scanners))
-    total = len({*keys})
     warn_about_ids(_MERGED, _count_shared_ids(keys, ids))
     for item, key in zip(items, keys, strict=True):
         item.patient = key
 
 
 def check_one_id_per_person(items: Sequence[ListedItem], sites: Sequence[str]) -> None:
-    """Refuse the patient ids that `unify_patient_ids` would merge or divide.
+    """Refuse the patient ids that `unify_patient_ids` would merge or refuse.
 
     Raises:
-        DataError: E306
+        DataError: E306, E335
     """
     firsts: dict[str, ListedItem] = {}
     for item in items:
@@ -89,26 +82,19 @@ def check_one_id_per_person(items: Sequence[ListedItem], sites: Sequence[str]) -
             )
             fix = f"see {first.where}; give each person one distinct id in a column patient"
             raise DataError(codes.PATIENT_IDENTITY, problem, where=item.where, fix=fix)
-    if _numbering_restarts([item.patient for item in items], sites):
+    _check_ids_do_not_restart([item.patient for item in items], sites)
+
+
+def ids_restart_at_sites(ids: Sequence[str], sites: Sequence[str]) -> bool:
+    """Return whether each site seems to number its patients from the start, in any spelling."""
+    return _numbering_restarts([*map(normalize_patient_id, ids)], sites)
+
+
+def _check_ids_do_not_restart(ids: Sequence[str], sites: Sequence[str]) -> None:
+    if ids_restart_at_sites(ids, sites):
         problem = "the patient ids seem to start anew at each site, so one id is several people"
-        fix = "put the site before each id, or rename the column of the sites to scanner"
-        raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
-
-
-def unify_sample_patients(samples: Sequence[Sample]) -> list[Sample]:
-    """Merge different spellings of patient ids in a list of samples, without reading images.
-
-    The rules are those of `unify_patient_ids`.
-    """
-    keys = [normalize_patient_id(sample.patient) for sample in samples]
-    sites = [sample.site for sample in samples]
-    if _count_shared_ids(keys, sites) and _numbering_restarts(keys, sites):
-        keys = _prefix_with_sites(keys, sites)
-    return [replace(sample, patient=key) for sample, key in zip(samples, keys, strict=True)]
-
-
-def _prefix_with_sites(keys: Sequence[str], sites: Sequence[str]) -> list[str]:
-    return [f"{site}\0{key}" for site, key in zip(sites, keys, strict=True)]
+        otherwise = "put the site before each id, or rename the column of the sites to scanner"
+        raise make_import_error(problem, "data", otherwise)
 
 
 def _count_shared_ids(ids: Iterable[str], values: Iterable[str]) -> int:
@@ -129,7 +115,7 @@ def _numbering_restarts(ids: Sequence[str], sites: Sequence[str]) -> bool:
     """
     by_site: dict[str, set[str]] = defaultdict(set)
     for key, site in zip(ids, sites, strict=True):
-        if site:
+        if site and key:
             by_site[site].add(key)
     ordered = [sorted(sorted(own), key=natural_sort_key) for own in by_site.values()]
     for first, second in combinations(ordered, 2):

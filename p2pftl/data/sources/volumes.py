@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -20,18 +20,17 @@ from p2pftl.data.cohort import Catalogue, Sample, Window
 from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.image_file import FORMATS
-from p2pftl.data.manifest import ManifestRow
+from p2pftl.data.import_record import count_unlisted_files
+from p2pftl.data.manifest import ManifestRow, list_table_paths
 from p2pftl.data.npz_file import is_npz
+from p2pftl.data.path_names import is_image, normalise_path
 from p2pftl.data.patients import name_patient_by_path
-from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.listing import ListedItem, Listing, explain_missing_patients
-from p2pftl.data.sources.name_groups import NameGroupedSource
 from p2pftl.data.sources.volume_source import (
     Spacing,
     VolumeSample,
     VolumeSource,
     build_volume_listing,
-    object_to_mixed_folders,
 )
 from p2pftl.data.volumes.accounts import VoxelOutcome, explain_mask_changes, format_counts
 from p2pftl.data.volumes.case_reader import (
@@ -42,9 +41,9 @@ from p2pftl.data.volumes.case_reader import (
 )
 from p2pftl.data.volumes.cases import (
     NNUNET_FILE,
+    STRAY_NAME,
     Case,
     CaseList,
-    SiteKind,
     check_has_mask,
     list_cases,
 )
@@ -55,7 +54,6 @@ from p2pftl.data.volumes.mask_style import SUFFIXES, MaskStyle, declare_mask_sty
 from p2pftl.data.volumes.picture_cases import list_picture_cases
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles, VolumeMetadata, read_volume
-from p2pftl.importing.layouts.image_folder import is_image, normalise_path
 
 MAX_STRUCTURES = 255
 CT_WINDOW = (40.0, 400.0)
@@ -99,7 +97,7 @@ class _CaseSample(VolumeSample):
 
 
 @dataclass(frozen=True)
-class Volumes(VolumeSource, NameGroupedSource):
+class Volumes(VolumeSource):
     """CT volumes (NIfTI, MHA, NRRD or DICOM) or pictures, with segmentation masks.
 
     All volumes are resampled to a common orientation and spacing. Borders that are black under the
@@ -107,11 +105,11 @@ class Volumes(VolumeSource, NameGroupedSource):
     unknown, not background.
 
     Attributes:
-        path: location of the data: a folder with one subfolder per patient (holding the volume and
-            its masks), an nnU-Net folder with dataset.json, a TotalSegmentator folder with
-            meta.csv, or a CSV table `image,mask[,patient][,site][,split][,structures]`
-        manifest: a CSV table as described under `path`. Use this key if the table's files are
-            relative to the folder `path` instead of the table's folder.
+        path: the folder to which the files of `manifest` are relative. Without `manifest`, it has
+            one subfolder per patient (holding the volume and its masks), or nnU-Net's layout with
+            dataset.json.
+        manifest: CSV table `file,mask[,patient][,site][,split][,structures]`, as `p2pftl new`
+            writes it. It can also be given as `path`, if its files are relative to its folder.
         structures: maps each structure to a regular expression. The expression must match the whole
             name of an RTSTRUCT region, a DICOM SEG segment or a mask file, or a label's name or
             number. Structures may overlap. By default, the nnU-Net labels are used.
@@ -122,17 +120,14 @@ class Volumes(VolumeSource, NameGroupedSource):
         automatic_masks: whether to also train on regions that an RTSTRUCT or SEG marks as
             AUTOMATIC. They are used only for structures that no person has drawn in that volume.
         pictures: whether the data are pictures (PNG, TIFF, JPEG or .npz), which have grey values
-            and pixels instead of HU and mm. `path` can then be an .npz file, or a folder in which
-            masks are named like their pictures. A label can be a colour such as "#ff0000". Pictures
-            are not cropped, and a label that their mask lacks is absent.
+            and pixels instead of HU and mm. `path` can then be an .npz file. A label can be a
+            colour such as "#ff0000". Pictures are not cropped, and a label that their mask lacks
+            is absent.
         spacing: voxel spacing after resampling, as (slices, rows, columns). null means 3 mm, or
             1 pixel for pictures, which [1, 2, 2] halves.
         window: intensity window as (centre, width). null means [40, 400] HU, or the grey values
             from 0 to 255 for pictures.
-        site_by: whether TotalSegmentator cases are grouped into sites by institute, or by scanner
-            manufacturer and model
-        sites: the sites whose cases are used, for a table or TotalSegmentator. If empty, all sites
-            are used.
+        sites: the sites of the table whose cases are used. If empty, all sites are used.
     """
 
     path: str
@@ -141,7 +136,6 @@ class Volumes(VolumeSource, NameGroupedSource):
     complete: tuple[str, ...] = ()
     spacing: tuple[Spacing, Spacing, Spacing] | None = None
     window: Window | None = None
-    site_by: SiteKind = "institute"
     sites: tuple[str, ...] = ()
     automatic_masks: bool = False
     nested: dict[str, tuple[str, ...]] | None = None
@@ -199,41 +193,6 @@ class Volumes(VolumeSource, NameGroupedSource):
         nested = cast("Nesting", catalogue.input_facts.get("nested", {}))
         cases = cast("Sequence[_CaseSample]", catalogue.samples)
         return replace(catalogue, samples=tuple(replace(one, nested=nested) for one in cases))
-
-    def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
-        """Divide the cases by their column `patient`, PatientID or path."""
-        # The survey reports the faulty lines.
-        listing = self._list_cases(WarningCollector(), per_patient=True)
-        if listing.guess:
-            problem = f"{listing.guess}, but differential privacy must not rely on a guess"
-            fix = "list the pictures in a table with the columns image,mask,patient,split"
-            raise DataError(codes.PRIVACY_LEAK, problem, where="data", fix=fix)
-        indices = defaultdict(list)
-        for index, case in enumerate(listing.cases):
-            if listing.names_patients or case.row:
-                key = case.patient
-            else:
-                key = str(case.image) if self.pictures else self._find_patient_key(case.image)
-            indices[key].append(index)
-        readers = {
-            key: partial(
-                self._read_patient,
-                replace(listing, cases=tuple(listing.cases[k] for k in own)),
-                own,
-            )
-            for key, own in indices.items()
-        }
-        if listing.has_unnamed_lines:
-            problem = "some lines name no patient, but differential privacy needs all or none"
-            fix = "fill the column patient, or remove it"
-            return {
-                **readers,
-                "": DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix),
-            }
-        return object_to_mixed_folders(readers)
-
-    def _read_patient(self, listing: CaseList, indices: Sequence[int]) -> Listing:
-        return self._list_volumes(listing, indices, self._make_patient_reader(VolumeFinder))
 
     def _list_volumes(
         self, listing: CaseList, indices: Sequence[int], finder: VolumeFinder
@@ -394,9 +353,15 @@ class Volumes(VolumeSource, NameGroupedSource):
             signature=own.facts.volume.signature,
         )
 
-    def _list_cases(self, notes: WarningCollector, *, per_patient: bool = False) -> CaseList:
-        read = list_picture_cases if self.pictures else partial(list_cases, site_by=self.site_by)
-        listing = read(self.path, self.manifest, notes=notes, per_patient=per_patient)
+    def _list_cases(self, notes: WarningCollector) -> CaseList:
+        read = list_picture_cases if self.pictures else list_cases
+        listing = read(self.path, self.manifest, notes)
+        if self.manifest:
+            listed = {path for case in listing.cases for path in (case.image, *case.masks)}
+            listed.update(fault.file for fault in (*notes.faults, *notes.skipped) if fault.file)
+            files = [file for file in list_table_paths(self.path) if not is_text_file(file)]
+            files = [file for file in files if not STRAY_NAME.fullmatch(file.name)]
+            count_unlisted_files(files, listed, normalise_path(self.path), self.manifest, notes)
         return listing.select_sites(self.sites)
 
     def _index_cases(
@@ -415,7 +380,7 @@ class Volumes(VolumeSource, NameGroupedSource):
         for index, case in enumerate(listing.cases):
             with finder.notes.skip_on_error("cases", file=case.image):
                 _check_names(case, tuple(decoder.patterns))
-                if listing.labels or listing.structures:  # a wrong path in a table is E301
+                if listing.labels:  # a wrong path in a table is E301
                     check_has_mask(case)
                 if files := find_files(case, finder):
                     found.append((index, case, files))
@@ -458,9 +423,7 @@ class Volumes(VolumeSource, NameGroupedSource):
         """
         problem = ""
         fix = ""
-        texts = self.structures or {
-            name: re.escape(name) for name in listing.labels or listing.structures
-        }
+        texts = self.structures or {name: re.escape(name) for name in listing.labels}
         for name, text in texts.items():
             try:
                 re.compile(text)
@@ -482,9 +445,6 @@ class Volumes(VolumeSource, NameGroupedSource):
         elif strangers:
             problem = f"nested: {strangers[0]} is not one of the structures"
             fix = suggest_name(strangers[0], texts)
-        elif self.independent_patients and not (self.structures or listing.labels):
-            problem = "with privacy, the structures must not be taken from the patients' files"
-            fix = "for example structures: {liver: liver}"
         if problem:
             raise DataError(codes.INVALID_LABEL, problem, where="data.structures", fix=fix)
         if self.at_site:
@@ -565,7 +525,8 @@ def _make_no_structure_error(where: str) -> DataError:
         "the masks have none of the structures in data.structures",
         where=where,
         fix="check the names in data.structures; if the patient has none, name them in"
-        " data.complete; else set broken: skip",
+        " data.complete; else set broken: skip. Pictures that are named after their structures need"
+        " the column mask_names, which p2pftl import writes",
     )
 
 

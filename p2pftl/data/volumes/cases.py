@@ -1,40 +1,32 @@
-"""List volumes and masks from patient folders, nnU-Net, TotalSegmentator or a table."""
+"""List volumes and masks from a table, patient folders or nnU-Net."""
 
 from __future__ import annotations
 
 import os
 import re
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import chain, islice, repeat
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.archives import find_archive
 from p2pftl.data.files import list_files, natural_sort_key
-from p2pftl.data.findings import DataWarning, WarningCollector
+from p2pftl.data.findings import DataWarning, WarningCollector, make_import_error
 from p2pftl.data.image_file import FORMATS
 from p2pftl.data.manifest import TEXT_CAP, parse_split, read_json, resolve_cell_path
-from p2pftl.data.tables import Table, read_independent_lines, read_table
-from p2pftl.data.volumes.formats import get_stem, is_volume_file
+from p2pftl.data.plain_layouts import check_no_table_is_ignored
+from p2pftl.data.tables import read_table
+from p2pftl.data.volumes.formats import is_volume_file
 from p2pftl.data.volumes.pictures import ArrayRow
 
-SiteKind = Literal["institute", "scanner"]
-
-TABLE_COLUMNS = "image,mask[,patient][,site][,split][,structures]"
+TABLE_COLUMNS = "file,mask[,patient][,site][,split][,structures]"
 NNUNET_FILE = "dataset.json"
-# The layout of the TotalSegmentator data set.
-META_FILE = "meta.csv"
-IMAGE_FILE = "ct.nii.gz"
-MASK_FOLDER = "segmentations"
-UNKNOWN_SITE = "unknown"
-MIN_SITE_CASES = 4  # two to train on, one to validate on, and one to test on
-_SITE_COLUMNS = {"institute": ("institute",), "scanner": ("manufacturer", "scanner_model")}
 _CT_NAME = re.compile(r"(?i)(?<![a-z])(cb|ce|nc)?ct(a|res)?(?![a-z])")  # not SPECT or nonCT
-_STRAY = re.compile(r"(?i)thumbs\.db|desktop\.ini|.*\.(csv|json|md|txt|z?raw|raw\.gz)")
+STRAY_NAME = re.compile(r"(?i)thumbs\.db|desktop\.ini|.*\.(csv|json|md|txt|z?raw|raw\.gz)")
 _CHANNEL = re.compile(r"_(\d{4})(?=\.[a-z]+(\.gz)?$)")
 
 
@@ -78,10 +70,8 @@ class CaseList:
         labels: mask values of each label name, or empty if the data set does not name its labels
         names_patients: whether a table assigns the cases to patients
         complete: whether every structure was checked in every case, so that none is unknown
-        structures: names of the mask files, if the data set has one file per structure
         channel: index of the CT channel, if the data set has several channels
-        has_unnamed_lines: whether a table's column `patient` has an empty cell
-        guess: what was decided by comparing the cases, which differential privacy forbids, or ""
+        has_unnamed_lines: whether a table names the patients of only some lines
     """
 
     cases: tuple[Case, ...]
@@ -89,16 +79,8 @@ class CaseList:
     findings: tuple[DataWarning, ...] = ()
     names_patients: bool = False
     complete: bool = False
-    structures: tuple[str, ...] = ()
     channel: int | None = None
     has_unnamed_lines: bool = False
-    guess: str = ""
-
-    def find_small_sites(self) -> list[str]:
-        """Return the sites that may have too few training cases to form a twin."""
-        sizes = Counter(case.site for case in self.cases if case.split in ("", "train"))
-        sites = {case.site for case in self.cases} - {""}
-        return sorted(site for site in sites if sizes[site] < MIN_SITE_CASES)
 
     def select_sites(self, sites: Sequence[str]) -> CaseList:
         """Return only the cases of `sites`, or all cases if `sites` is empty.
@@ -119,61 +101,45 @@ class CaseList:
             notes.append(
                 DataWarning(codes.SCANNER_MISMATCH, problem, others, len(self.cases), "cases")
             )
-        if self.structures and (small := chosen.find_small_sites()):
-            problem = (
-                f"sites with fewer than {MIN_SITE_CASES} training cases: {', '.join(small)};"
-                " for a split by site, name the others in data.sites"
-            )
-            notes.append(DataWarning(codes.TOO_FEW_PATIENTS, problem))
         return replace(chosen, findings=(*self.findings, *notes))
 
 
-def list_cases(
-    path: str,
-    table: str | None,
-    site_by: SiteKind = "institute",
-    notes: WarningCollector | None = None,
-    *,
-    per_patient: bool = False,
-) -> CaseList:
+def list_cases(path: str, table: str | None, notes: WarningCollector | None = None) -> CaseList:
     """List the cases of a data set without opening volumes.
 
     Args:
         path: folder of the files, or a table
         table: CSV table whose files are relative to `path`, or None
         notes: records the faulty lines of a table. By default they are an error.
-        per_patient: whether each line is read alone, and may repeat another patient's image
 
     Raises:
-        DataError: E301, E307, E308, E330, E334
+        DataError: E301, E307, E308, E330, E334, E335
     """
     root = Path(path).expanduser()
     if table:
-        return _read_cases_table(table, root, notes, per_patient)
+        return _read_cases_table(table, root, notes)
     if root.is_file():
-        return _read_cases_table(path, root.parent, notes, per_patient)
+        return _read_cases_table(path, root.parent, notes)
     if (root / NNUNET_FILE).is_file():
-        return _list_nnunet_cases(path, root)
-    if is_totalsegmentator(root):
-        return _list_totalsegmentator_cases(root, site_by, notes, per_patient)
+        return list_nnunet_cases(path, root)
     # In any other layout, each subfolder or zip file holds one patient.
     files = list_files(path)
-    folders = sorted(
-        {f.relative_to(root).parts[0] for f in files if f.parent != root or find_archive(f)},
-        key=natural_sort_key,
-    )
+    check_no_table_is_ignored([file for file in files if file.parent == root], {"label"}, path)
+    folders = list_patient_folders(root, files)
     if not folders:
-        raise DataError(
-            codes.DATA_NOT_FOUND,
-            "the data folder holds no patient folders",
-            where=path,
-            fix=f"make a folder for each patient, or a table {TABLE_COLUMNS}",
-        )
+        problem = "the data folder holds no patient folders"
+        raise make_import_error(problem, path, "make a folder for each patient")
     cases = []
-    for number, name in enumerate(folders, 1):
+    for number, folder in enumerate(folders, 1):
         where = f"{path}: folder {number} of {len(folders)} (sorted by name)"
-        cases.append(Case(where, root / name, root / name, name))
+        cases.append(Case(where, folder, folder, folder.name))
     return CaseList(tuple(cases))
+
+
+def list_patient_folders(root: Path, files: Sequence[Path]) -> list[Path]:
+    """Return the subfolders and zip files of `root` that hold any of `files`."""
+    names = {f.relative_to(root).parts[0] for f in files if f.parent != root or find_archive(f)}
+    return [root / name for name in sorted(names, key=natural_sort_key)]
 
 
 def make_missing_mask_error(where: str) -> DataError:
@@ -190,12 +156,12 @@ def check_has_mask(case: Case) -> None:
         raise make_missing_mask_error(case.where)
 
 
-def _parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) -> Case:
+def parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) -> Case:
     """Convert line `number` of a table to a case, or raise E334."""
     where = f"{table}:{number}"
-    if cells["image"] and not cells["mask"]:
+    if cells["file"] and not cells["mask"]:
         raise make_missing_mask_error(where)
-    image, mask = (resolve_cell_path(cells[key], root, where) for key in ("image", "mask"))
+    image, mask = (resolve_cell_path(cells[key], root, where) for key in ("file", "mask"))
     # Semicolons separate several masks, unless the whole cell is an existing path.
     parts = [cells["mask"]] if os.path.lexists(mask) else cells["mask"].split(";")
     mask, *more = (resolve_cell_path(part.strip(), root, where) for part in parts)
@@ -207,30 +173,32 @@ def _parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) -
     split = parse_split(cells.get("split", ""), where)
     names = [name.strip() for name in cells.get("structures", "").split(";")]
     structures = tuple(name for name in names if name)
-    patient = patient or f"image {number}"
-    return Case(where, image, mask, patient, site, split, structures, None, tuple(more))
+    patient = patient or f"image {cells.get('original') or number}"
+    # nnU-Net keeps each channel in a file of its own.
+    channel = None if _CHANNEL.search(image.name) else _parse_channel(cells)
+    given = cells.get("mask_names", "").split(";")
+    mask_names = tuple(islice(chain(given, repeat("")), 1 + len(more)))
+    return Case(
+        where, image, mask, patient, site, split, structures, channel, tuple(more), mask_names
+    )
 
 
-def _read_lines(table: str, per_patient: bool) -> Table:
-    read = read_independent_lines if per_patient else read_table
-    return read(table, allow_ragged=True)
+def _parse_channel(cells: Mapping[str, str]) -> int | None:
+    return int(cells["channel"]) if cells.get("channel", "").isdecimal() else None
 
 
-def _read_cases_table(
-    table: str, root: Path, notes: WarningCollector | None, per_patient: bool
-) -> CaseList:
+def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) -> CaseList:
     """Read the cases from a CSV table with the columns TABLE_COLUMNS."""
     cases = []
-    images: dict[tuple[str, Path], int] = {}
-    content = _read_lines(table, per_patient)
-    content.require_columns(("image", "mask"), TABLE_COLUMNS)
+    images: dict[Path, int] = {}
+    content = read_table(table, allow_ragged=True)
+    content.require_columns(("file", "mask"), TABLE_COLUMNS)
     collector = notes or WarningCollector("refuse")
     content.record_line_count_and_errors(collector)
     for number, cells in content.lines:
-        with collector.skip_on_error("lines", file=root / cells["image"]):
-            case = _parse_case(cells, root, table, number)
-            owner = cells.get("patient", "") if per_patient else ""
-            if (first := images.setdefault((owner, case.image), number)) != number:
+        with collector.skip_on_error("lines", file=root / cells["file"]):
+            case = parse_case(cells, root, table, number)
+            if (first := images.setdefault(case.image, number)) != number:
                 problem = "the same image is in an earlier line"
                 fix = f"it is already in line {first}; keep one of the lines"
                 raise DataError(codes.INVALID_MANIFEST, problem, where=case.where, fix=fix)
@@ -244,7 +212,7 @@ def _read_cases_table(
             codes.INVALID_MANIFEST,
             "the list of CT volumes is empty: the table has no images",
             where=table,
-            fix="add lines below image,mask",
+            fix="add lines below file,mask",
         )
     warnings = *content.findings, *content.check_aliases(("patient", "site", "split"))
     names_patients = any(cells.get("patient") for _, cells in content.lines)
@@ -254,11 +222,19 @@ def _read_cases_table(
         warnings += (
             DataWarning(codes.PATIENT_IDENTITY, problem, unnamed, len(content.lines), "lines"),
         )
-    has_gaps = "patient" in content.columns and unnamed > 0
-    return CaseList(tuple(cases), {}, warnings, names_patients, has_unnamed_lines=has_gaps)
+    channel = _parse_channel(content.lines[0][1])
+    has_gaps = names_patients and unnamed > 0
+    return CaseList(
+        tuple(cases), {}, warnings, names_patients, channel=channel, has_unnamed_lines=has_gaps
+    )
 
 
-def _list_nnunet_cases(path: str, root: Path) -> CaseList:
+def is_nnunet_folder(root: Path) -> bool:
+    """Return whether a folder has the layout of nnU-Net."""
+    return (root / NNUNET_FILE).is_file() and (root / "imagesTr").is_dir()
+
+
+def list_nnunet_cases(path: str, root: Path) -> CaseList:
     """List the cases of a data set in the nnU-Net layout.
 
     Training cases come from imagesTr and labelsTr. If labelsTs exists, imagesTs and labelsTs form
@@ -273,7 +249,7 @@ def _list_nnunet_cases(path: str, root: Path) -> CaseList:
     for images, masks, split in (("imagesTr", "labelsTr", ""), ("imagesTs", "labelsTs", "test")):
         if split and not (root / masks).is_dir():
             continue
-        found = [file for file in list_files(root / images) if not _STRAY.fullmatch(file.name)]
+        found = [file for file in list_files(root / images) if not STRAY_NAME.fullmatch(file.name)]
         named = {
             file.name
             for file in (root / masks).glob("*")
@@ -355,99 +331,3 @@ def _parse_nnunet_labels(content: Any, where: str) -> dict[str, tuple[int, ...]]
         problem = "the nnU-Net data set has an ignore label, which is not supported"
         fix = "use fully labelled cases only"
     raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
-
-
-def is_totalsegmentator(root: Path) -> bool:
-    """Return whether a folder has the layout of the TotalSegmentator data set.
-
-    That requires meta.csv with a column image_id, and case folders with masks.
-
-    Raises:
-        DataError: E307 or E334 if meta.csv cannot be read
-    """
-    meta = root / META_FILE
-    has_layout = meta.is_file() and any(root.glob(f"*/{MASK_FOLDER}"))
-    return has_layout and "image_id" in read_table(str(meta), allow_ragged=True).columns
-
-
-def _list_totalsegmentator_cases(
-    root: Path, site_by: SiteKind, notes: WarningCollector | None, per_patient: bool
-) -> CaseList:
-    """List the TotalSegmentator cases that have both a row in meta.csv and a volume.
-
-    The folder must have the layout published on Zenodo.
-
-    Source: Wasserthal et al., Radiology: Artificial Intelligence 5(5), 2023.
-
-    Raises:
-        DataError: E301 if there is no such case; E334 for an error in the table
-    """
-    table = _read_lines(str(root / META_FILE), per_patient)
-    if site_by == "scanner" and not {*_SITE_COLUMNS[site_by]} <= {*table.columns}:
-        problem = "the table lacks the column manufacturer or scanner_model"
-        fix = "use version 2 of the data set or a later one, or set site_by: institute"
-        raise DataError(codes.INVALID_MANIFEST, problem, where=table.name, fix=fix)
-    folders = {file.parent.name for file in root.glob(f"*/{IMAGE_FILE}")}
-    cases: dict[str, Case] = {}
-    collector = notes or WarningCollector("refuse")
-    table.record_line_count_and_errors(collector)
-    for number, cells in table.lines:
-        name = cells["image_id"]
-        where = f"{table.name}:{number}"
-        if name not in folders:
-            continue
-        with collector.skip_on_error("lines", file=root / name):
-            if name in cases:
-                problem = "the same image_id is in an earlier line"
-                fix = f"it is already in {cases[name].where}; keep one line"
-                raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
-            site = _name_site(cells, site_by)
-            split = parse_split(cells.get("split", ""), where)
-            image = root / name / IMAGE_FILE
-            masks = root / name / MASK_FOLDER
-            cases[name] = Case(where, image, masks, name, site, split)
-    if notes is None or not cases:
-        collector.raise_collected_errors()
-    if not cases:
-        problem = f"no image_id names a folder with {IMAGE_FILE}"
-        fix = "unpack the CT data set of TotalSegmentator beside this table"
-        raise DataError(codes.DATA_NOT_FOUND, problem, where=table.name, fix=fix)
-    warnings = [*table.findings, *_explain_gaps(table, cases, folders)]
-    if site_by == "institute" and {*_SITE_COLUMNS["scanner"]} <= {*table.columns}:
-        problem = "sites are institutes, also for split: scanner; see data.site_by"
-        warnings.append(DataWarning(codes.SCANNER_MISMATCH, problem))
-    masks_by_case = [_list_masks(case) for case in cases.values()]
-    structures = set[str]().union(*masks_by_case)
-    return CaseList(
-        tuple(cases.values()),
-        findings=tuple(warnings),
-        # An absent structure has an empty mask. A missing file leaves the structure unknown.
-        complete=all(own == structures for own in masks_by_case),
-        structures=tuple(sorted(structures)),
-    )
-
-
-def _name_site(cells: Mapping[str, str], site_by: SiteKind) -> str:
-    parts = [cells.get(column) or UNKNOWN_SITE for column in _SITE_COLUMNS[site_by]]
-    return " ".join(dict.fromkeys(parts))[:TEXT_CAP]
-
-
-def _list_masks(case: Case) -> set[str]:
-    files = list_files(case.mask, case.where) if case.mask.is_dir() else []
-    return {get_stem(file) for file in files if get_stem(file) != file.name}
-
-
-def _explain_gaps(table: Table, cases: Mapping[str, Case], folders: set[str]) -> list[DataWarning]:
-    """Return warnings for rows without a volume, volumes without a row, and unknown sites."""
-    names = [cells["image_id"] for _, cells in table.lines]
-    missing = sum(name not in folders for name in names)
-    unlisted = len(folders.difference(names))
-    used = len(cases)
-    code = codes.INVALID_MANIFEST
-    unknown = sum(case.site == UNKNOWN_SITE for case in cases.values())
-    warnings = [
-        DataWarning(code, f"of {META_FILE} have no {IMAGE_FILE}", missing, len(names), "lines"),
-        DataWarning(code, f"left out: not in {META_FILE}", unlisted, len(folders), "folders"),
-        DataWarning(code, f"have no site, and get the site {UNKNOWN_SITE}", unknown, used, "cases"),
-    ]
-    return [warning for warning in warnings if warning.count]

@@ -46,7 +46,6 @@ from p2pftl.data.volumes.grid import (
 )
 from p2pftl.data.volumes.mask_writer import Structures, write_mask_arrays, write_masks
 from p2pftl.data.volumes.nifti import require_volume_readers
-from p2pftl.data.volumes.picture_cases import list_pictures_to_segment
 from p2pftl.data.volumes.scales import HU
 from p2pftl.data.volumes.volume_finder import VOLUME_FILE, VolumeFinder
 from p2pftl.data.volumes.volume_reader import (
@@ -74,6 +73,7 @@ from p2pftl.experiments.inference.series import (
     pool_predictions_by_group,
 )
 from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.importing.unlabelled import list_pictures_to_segment
 from p2pftl.learning.model_card import (
     InputPreprocessingInfo,
     adapt_input_to_dicom,

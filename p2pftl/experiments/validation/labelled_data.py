@@ -26,8 +26,6 @@ from p2pftl.data.cohort import (
 )
 from p2pftl.data.columns import Columns
 from p2pftl.data.dicom.folder import DicomSource
-from p2pftl.data.findings import DataWarning
-from p2pftl.data.patients import merge_linked_patient_keys, pseudonymize_keys
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.npz import Npz
@@ -40,7 +38,6 @@ from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
 from p2pftl.experiments.validation.recognised_source import detect_data_source
-from p2pftl.importing.name_patterns import find_name_groups
 from p2pftl.learning.model_card import (
     InputPreprocessingInfo,
     adapt_input_to_dicom,
@@ -180,13 +177,16 @@ def list_labelled_data(
         samples = [sample for shard in shards for sample in (*shard.train, *shard.validation)]
         samples += [*made.test_samples, *made.left_out_samples]
     else:
-        source = scenario.data.source if scenario else detect_data_source(model, path, scratch)
+        notes: list[str] = []
+        if scenario:
+            source = scenario.data.source
+        else:
+            source, notes = detect_data_source(model, path, scratch)
         source = _declare_classes(model, _apply_preprocessing(model, source), columns)
         catalogue = source.list_samples({}, 0)
         if scenario and scenario.data.one_image_per_patient:
             catalogue = declare_images_as_patients(catalogue)
-        elif not scenario and catalogue.group == "image":
-            catalogue = _group_by_names(catalogue, source)
+        catalogue = replace(catalogue, notes=(*notes, *catalogue.notes))
         samples = [*catalogue.samples]
     # If the data define a test split, evaluate only on that split.
     marked = [sample for sample in samples if sample.split == "test"]
@@ -195,25 +195,6 @@ def list_labelled_data(
             model, source, catalogue, columns, marked, "the part that is marked as test"
         )
     return LabelledData(model, source, catalogue, columns, samples)
-
-
-def _group_by_names(catalogue: Catalogue, source: DataSource) -> Catalogue:
-    """Group the images as `p2pftl new` would, so that the intervals are over the groups."""
-    has_classes = not (source.targets or source.has_boxes or source.has_masks)
-    samples = catalogue.samples
-    groups = find_name_groups(samples, classes=catalogue.classes if has_classes else ())
-    if groups is None:
-        return catalogue
-    keys = pseudonymize_keys(merge_linked_patient_keys(groups.keys, [s.patient for s in samples]))
-    problem = f"the images are grouped by the part in [] of names like {groups.example}"
-    if groups.crossing:
-        problem += f"; the given split divides {groups.crossing:,} of the groups"
-    return replace(
-        catalogue,
-        samples=tuple(replace(s, patient=key) for s, key in zip(samples, keys, strict=True)),
-        notes=(*catalogue.notes, str(DataWarning(codes.PATIENT_IDENTITY, problem))),
-        group=groups.pattern.unit,
-    )
 
 
 def _prepare_federation(model: TrainedModel, scenario: Scenario, columns: Columns) -> Federation:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from array import array
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -17,6 +18,7 @@ from p2pftl.data.bags import Bags, Rows, encode_keys_as_integers
 from p2pftl.data.cohort import WHOLE_PATIENTS, Cohort, Sample, stack_targets
 from p2pftl.data.dicom.patient_ids import is_placeholder_id
 from p2pftl.data.kernel_table import Kernel
+from p2pftl.data.path_names import is_image
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.experiments.inference.prediction import (
@@ -30,7 +32,6 @@ from p2pftl.experiments.inference.series import choose_grouping_level, name_grou
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.experiments.validation.evaluation import NOTE_ON_SPLITS
 from p2pftl.experiments.validation.labelled_data import LabelledData, list_labelled_data
-from p2pftl.importing.layouts.image_folder import is_image
 from p2pftl.importing.name_patterns import find_name_groups
 from p2pftl.reporting.results.event_log import EVENTS_FILE
 from p2pftl.scanner.synthetic.rescan import Rescan, attach_rescan, rescan_cohort
@@ -157,10 +158,11 @@ class _Unlabelled:
         names = [*self._numbers]
         patient_keys = (names[number] for number in self._keys[2::3])
         has_patients = self._has_patients
-        files = [Sample(key, 0, 0, key) for key in patient_keys if is_image(Path(key))]
+        paths = [os.path.relpath(key, self._path) for key in patient_keys if is_image(Path(key))]
+        files = [Sample(path, 0, 0, path) for path in paths]
         if files and len(files) == len(patients) and (groups := find_name_groups(files)):
             patients = encode_keys_as_integers(groups.keys)
-            has_patients = groups.pattern.unit in WHOLE_PATIENTS
+            has_patients = groups.are_patients
         bags = None
         if self._level != "image" and (pooling := self._model.pooling):
             bags = Bags(self._model.label_unit, keys, series, pooling)

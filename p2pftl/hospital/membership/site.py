@@ -66,7 +66,7 @@ class SiteTwin:
         path: folder or file that contains the twin's images
         manifest: table that lists the images and their labels
         boxes: table of boxes, or folder with Pascal VOC files
-        annotations: COCO file, or folder of COCO, Pascal VOC or YOLO files
+        annotations: COCO file of the boxes
         scanner: the scanner whose studies the twin receives by DICOM instead of reading files, see
             `pacs`. If `path` and `boxes` are also set, the twin trains on those files and uses
             received studies only for PACS results

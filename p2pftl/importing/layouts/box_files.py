@@ -246,7 +246,7 @@ def _match_to_images(
             " several images, or the same image as another annotation file",
             where=str(folder.root),
             fix="put each file beside its image, or name one folder of annotations by"
-            " `p2pftl new --labels FOLDER` or data.annotations",
+            " `p2pftl new --labels FOLDER`",
         )
     if not matched:
         return None

@@ -2,58 +2,107 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.annotations import AnnotatedImage, BoxAnnotations
-from p2pftl.data.archives import is_folder
-from p2pftl.data.class_names import unify_spellings
-from p2pftl.data.coco_file import has_coco_boxes, read_coco_file
-from p2pftl.data.findings import DataWarning, SkipReason, WarningCollector
-from p2pftl.data.manifest import list_table_paths
-from p2pftl.importing.layouts.box_files import read_voc_boxes, read_yolo_boxes
-from p2pftl.importing.layouts.image_folder import (
-    ImageFolder,
-    list_parent_folder_names,
-    normalise_path,
+from p2pftl.data.annotations import (
+    AnnotatedImage,
+    BoxAnnotations,
+    clean_boxes,
+    read_annotation_bytes,
 )
-from p2pftl.importing.layouts.label_tables import TableReader
-from p2pftl.importing.layouts.names import find_split_in_path
+from p2pftl.data.archives import is_folder
+from p2pftl.data.coco_file import read_coco_file
+from p2pftl.data.findings import WarningCollector, summarize_skip_reasons
+from p2pftl.data.image_file import read_upright_size
+from p2pftl.data.import_record import is_imported
+from p2pftl.data.manifest import JSON_CAP, list_table_paths
+from p2pftl.data.plain_layouts import ORIGIN_COLUMNS
+from p2pftl.importing.imported_data import ImportedData, format_cell
+from p2pftl.importing.layouts.box_files import read_voc_boxes, read_yolo_boxes
+from p2pftl.importing.layouts.image_folder import ImageFolder
 
-_NOT_ANNOTATED = SkipReason(codes.INVALID_LABEL, "left out: not covered by the annotations")
 
-
-def read_box_annotations(
-    folder: ImageFolder,
-    annotations: str | None,
-    notes: WarningCollector,
-    classes: Sequence[str] = (),
-) -> BoxAnnotations | None:
-    """Read the bounding boxes of a folder's images from COCO, Pascal VOC or YOLO files.
-
-    The result is None if there are no boxes.
+def import_boxes(folder: ImageFolder, annotations: Path | None) -> ImportedData | None:
+    """Import the boxes of a folder's images in pixels, or return None if there are none.
 
     Args:
         annotations: a COCO file, a folder of annotation files, or None to search `folder`
-        notes: records the faulty lines of a table of patients
-        classes: the declared categories, whose spelling is preferred
 
     Raises:
-        DataError: E335 if there are several sets of boxes; the errors of the readers
+        DataError: E335 if there are several sets of boxes; E333 if most boxes are unusable; the
+            errors of the readers
     """
-    if annotations and not is_folder(path := normalise_path(annotations)):
-        split = folder.find_splits_of_files([path])[path]
-        boxes = read_coco_file(path, annotations, folder, split)
-        return _add_origins(folder, _clean_boxes(boxes, classes), notes)
-    files = list_table_paths(annotations) if annotations else folder.files
+    found = _read_annotations(folder, annotations)
+    if found is None:
+        return None
+    found = clean_boxes(found, ())
+    notes = WarningCollector("refuse")
+    boxes = {}
+    left_out = {}
+    for image in found.images:
+        try:
+            if image.file not in folder.images and image.file not in folder.left_out:
+                raise image.error or DataError(
+                    codes.DATA_NOT_FOUND, "no such file", where=image.where
+                )
+            boxes[format_cell(folder.root, image.file)] = _convert_to_pixels(image)
+        except DataError as error:
+            is_present = image.file in folder.images
+            notes.record_fault("files" if is_present else "images", error)
+            if is_present:
+                left_out[image.file] = notes.reasons["files"][-1]
+    if len(notes.faults) > sum(bool(image.boxes) for image in boxes.values()):
+        notes.raise_collected_errors()
+    if not any(image.boxes for image in boxes.values()):
+        problem = f"the {found.format} annotations have no box"
+        raise DataError(codes.INVALID_LABEL, problem, where=str(folder.root))
+    rows = [
+        {"file": cell, **{key: value for key in ORIGIN_COLUMNS if (value := getattr(image, key))}}
+        for cell, image in boxes.items()
+    ]
+    # With several files, the split comes from their names or folders.
+    columns = {key for row in rows for key in row if key != "split" or len(found.files) == 1}
+    missing = summarize_skip_reasons(notes.reasons["images"], len(found.images), "annotated images")
+    # Tools that state no size show the upright image.
+    has_sizes = all(image.size for image in found.images if image.boxes)
+    return ImportedData(
+        "coco_boxes",
+        folder.root,
+        f"from {found.format} files",
+        rows,
+        {} if has_sizes else {"exif": "upright"},
+        stated={key: f"the field {key} of the COCO file" for key in columns},
+        boxes=boxes,
+        categories=found.categories,
+        left_out=left_out,
+        notes=[*missing, *found.warnings],
+    )
+
+
+def _convert_to_pixels(image: AnnotatedImage) -> AnnotatedImage:
+    """Return an image with its size, and with valid boxes in pixels, or raise a `DataError`."""
+    if not (image.boxes or image.error):
+        return image
+    size = image.size or read_upright_size(image.file, image.where)
+    edges = image.compute_pixel_edges(*size)
+    boxes = tuple(box._replace(edges=own) for box, own in zip(image.boxes, edges, strict=True))
+    return replace(image, boxes=boxes, size=size, is_relative=False)
+
+
+def _read_annotations(folder: ImageFolder, annotations: Path | None) -> BoxAnnotations | None:
+    if annotations and not is_folder(annotations):
+        split = folder.find_splits_of_files([annotations])[annotations]
+        locate = partial(_locate_image, folder=folder, near=annotations.parent, split=split)
+        return read_coco_file(annotations, str(annotations), locate)
+    files = list_table_paths(str(annotations)) if annotations else folder.files
     found = _read_coco_sets(folder, files)
     found += filter(None, (read_voc_boxes(folder, files), read_yolo_boxes(folder, files)))
-    if not found:
-        return None
     if not all(_have_same_boxes(found[0], other) for other in found[1:]):
         formats = ", ".join(one.format for one in found)
         raise DataError(
@@ -61,59 +110,49 @@ def read_box_annotations(
             f"the folder has {len(found)} different sets of boxes ({formats}): which one is to be"
             " used?",
             where=str(folder.root),
-            fix="name its file or folder by `p2pftl new --labels PATH` or data.annotations",
+            fix="name its file or folder by `p2pftl new --labels PATH`",
         )
-    return _add_origins(folder, _clean_boxes(found[0], classes), notes)
+    return next(iter(found), None)
 
 
-def divide_coco_files(
-    found: BoxAnnotations, folder: ImageFolder, classes: Sequence[str]
-) -> dict[str, dict[int, AnnotatedImage]]:
-    """Read the files of `found` without comparing entries, and divide the images by patient.
+def _has_coco_boxes(path: Path, where: str) -> bool:
+    """Return whether a JSON file looks like COCO box annotations, even if it is damaged."""
+    text = read_annotation_bytes(path, where, JSON_CAP)
+    return all(key in text for key in (b'"annotations"', b'"image_id"', b'"bbox"'))
 
-    Returns:
-        The images of each patient or unnamed file, by their position among all images.
 
-    Raises:
-        DataError: E165 for another format than COCO, E333 for a faulty entry
+def _locate_image(
+    image: AnnotatedImage, folder: ImageFolder, near: Path, split: str
+) -> AnnotatedImage:
+    """Find the file of a COCO image entry in the data folder.
+
+    A missing file is reported later, when it is opened.
     """
-    if found.format != "COCO":
-        problem = f"{found.format} files name no patients, which differential privacy needs"
-        fix = 'convert them to a COCO file, and add "patient" to its images'
-        raise DataError(codes.PRIVACY_LEAK, problem, where="data.annotations", fix=fix)
-    images = []
-    for path, split in folder.find_splits_of_files(found.files).items():
-        boxes = _clean_boxes(read_coco_file(path, "data.annotations", folder, split), classes)
-        default = split if len(found.files) > 1 else ""
-        images += [replace(image, split=image.split or default) for image in boxes.images]
-    folders = list_parent_folder_names(folder.root, [image.file for image in images])
-    patients: dict[str, dict[int, AnnotatedImage]] = defaultdict(dict)
-    for index, image in enumerate(images):
-        if image.error:  # skipping a repeated or ambiguous entry would let one patient oust another
-            raise image.error
-        image = replace(image, split=image.split or find_split_in_path(folders[image.file]))
-        patients[image.patient or str(image.file)][index] = image.select_categories(classes)
-    return patients
-
-
-def list_unannotated(folder: ImageFolder, boxes: BoxAnnotations) -> list[SkipReason]:
-    """List why images of a folder are missing from its box annotations, one reason per file."""
-    used = {image.file for image in boxes.images}
-    reasons = {**dict.fromkeys(folder.images, _NOT_ANNOTATED), **folder.left_out}
-    return [reason for file, reason in reasons.items() if file not in used]
+    found = folder.find_images(str(image.file), near, split)
+    if len(found) > 1 and image.split:
+        found = folder.find_images(str(image.file), near, image.split)
+    if len(found) == 1:
+        return replace(image, file=found[0])
+    error = image.error
+    if found:
+        problem = "several images have this file_name: which one is meant?"
+        fix = "write file_name with its folders"
+        error = DataError(codes.AMBIGUOUS_LAYOUT, problem, where=image.where, fix=fix)
+    return replace(image, file=near / image.file, error=error)
 
 
 def _read_coco_sets(folder: ImageFolder, files: Sequence[Path]) -> list[BoxAnnotations]:
     """Read all COCO files, and join those that describe different images."""
-    paths = [file for file in files if file.suffix.lower() == ".json"]
+    paths = [file for file in files if file.suffix.lower() == ".json" and not is_imported(file)]
     splits = folder.find_splits_of_files(paths)
     parts = []
     others = []
     for number, (path, split) in enumerate(splits.items(), 1):
         where = f"{folder.root}: JSON file {number} of {len(paths)} (sorted by path)"
-        if not has_coco_boxes(path, where):
+        if not _has_coco_boxes(path, where):
             continue
-        boxes = read_coco_file(path, where, folder, split)
+        locate = partial(_locate_image, folder=folder, near=path.parent, split=split)
+        boxes = read_coco_file(path, where, locate)
         if not any(image.file in folder.images or image.error for image in boxes.images):
             continue
         if split:
@@ -156,59 +195,3 @@ def _have_same_boxes(first: BoxAnnotations, second: BoxAnnotations) -> bool:
         )
 
     return count_boxes(first) == count_boxes(second)
-
-
-def _clean_boxes(boxes: BoxAnnotations, classes: Sequence[str]) -> BoxAnnotations:
-    """Unify the spelling of category names, and drop duplicate bounding boxes.
-
-    No detector could find a repeated box.
-    """
-    names = [box.category for image in boxes.images for box in image.boxes]
-    unified, warnings = unify_spellings(names, [""] * len(names), classes, "boxes")
-    spellings = dict(zip(names, unified, strict=True))
-    images = []
-    for image in boxes.images:
-        renamed = (box._replace(category=spellings[box.category]) for box in image.boxes)
-        images.append(replace(image, boxes=tuple(dict.fromkeys(renamed))))
-    if repeats := len(names) - sum(len(image.boxes) for image in images):
-        problem = "left out: they repeat another box of their image"
-        warnings += (DataWarning(codes.INVALID_LABEL, problem, repeats, len(names), "boxes"),)
-    categories = tuple(dict.fromkeys(spellings.get(name, name) for name in boxes.categories))
-    return replace(boxes, categories=categories, images=images, warnings=boxes.warnings + warnings)
-
-
-def _add_origins(
-    folder: ImageFolder, boxes: BoxAnnotations, notes: WarningCollector
-) -> BoxAnnotations:
-    """Fill in the missing patient, site, scanner and split of annotated images.
-
-    Splits come from the images' folders or a table, and the other values from a table.
-    """
-    names_patients = any(image.patient for image in boxes.images)
-    origins = {}
-    if not names_patients:
-        origins = TableReader(folder, notes).read_patients_sites_and_splits()
-
-    def add_patient_site_and_split(image: AnnotatedImage) -> AnnotatedImage:
-        row = origins.get(image.file)
-        if row is None:
-            return replace(image, split=image.split or folder.get_split(image.file))
-        return replace(
-            image,
-            patient=row.patient,
-            site=image.site or row.site,
-            scanner=image.scanner or row.scanner,
-            split=image.split or row.split,
-        )
-
-    images = [*map(add_patient_site_and_split, boxes.images)]
-    # A lone instances_val.json is the whole data set, which is still to be split.
-    sound = [image for image in images if not image.error]
-    if len({image.split for image in sound}) == 1:
-        images = [replace(image, split="") for image in images]
-    warnings = boxes.warnings
-    unnamed = sum(not image.patient for image in sound)
-    if 0 < unnamed < len(sound):
-        problem = "have no patient, and are split as single images"
-        warnings += (DataWarning(codes.PATIENT_IDENTITY, problem, unnamed, len(sound), "images"),)
-    return replace(boxes, images=images, warnings=warnings)

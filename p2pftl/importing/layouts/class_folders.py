@@ -8,23 +8,18 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
+from p2pftl.data.class_folders import FolderLevels
 from p2pftl.data.class_names import simplify_spelling
-from p2pftl.importing.layouts.image_folder import FolderNames, ImageFolder, count_wrapper_folders
-from p2pftl.importing.layouts.names import SITE_WORD, find_matching_word, is_image_folder_name
-
-FolderLevels = Literal[
-    "class", "scanner/class", "class/patient", "scanner/class/patient", "patient/class"
-]
-"""The meaning of each folder level, not counting wrapper, split and `images` folders."""
+from p2pftl.data.path_names import SITE_WORD, UNLABELLED_NAME, FolderNames, find_matching_word
+from p2pftl.importing.layouts.image_folder import ImageFolder, count_wrapper_folders
+from p2pftl.importing.layouts.names import is_image_folder_name
 
 MAX_CLASSES = 20  # more folders than this may be patients
 FEW_CLASSES = 4  # more folders than this may be patients, unless most are large
 LARGE_CLASS = 500  # number of files from which a folder counts as large
 MAX_STRAY_SHARE = 0.05  # of the images, which may lie beside the patient folders and are left out
 MIN_PATIENT_FOLDERS = 4  # with fewer subfolders per class, they are assumed to be subclasses
-_UNLABELLED = re.compile(r"(?i)un(label+ed|sorted)|no[ _-]?labels?")
 _NUMBERED_PATIENT = re.compile(r"(?i)(p|pat|patient|case|subject|sub|id)[ _-]*\d+")
 _NUMBERED_BATCH = re.compile(r"(?i)(.*[ _-])?(part|batch|fold)[ _-]*\d+")
 
@@ -73,7 +68,7 @@ class ClassFolders:
         return len(sizes) > FEW_CLASSES and statistics.median(sizes.values()) < LARGE_CLASS
 
 
-def read_class_folders(
+def guess_class_folders(
     folder: ImageFolder,
     levels: FolderLevels | None = None,
     classes: Collection[str] = (),
@@ -132,7 +127,7 @@ def _drop_general_folders(
         free = [name for name in names if simplify_spelling(name) not in declared]
         # Keras needs a dummy class folder for unlabelled test images.
         has_dummy_class = any(name.lower() == "unknown" and name not in untested for name in free)
-        if not has_dummy_class and not any(map(_UNLABELLED.fullmatch, free)):
+        if not has_dummy_class and not any(map(UNLABELLED_NAME.fullmatch, free)):
             general = [n for n in free if n in folder.split_folders or is_image_folder_name(n)]
             paths[names] = tuple(name for name in names if name not in general)
     return paths

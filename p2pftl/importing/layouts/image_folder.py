@@ -14,18 +14,17 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import open_file
 from p2pftl.data.findings import SkipReason
-from p2pftl.data.image_file import FILE_CAP, FORMATS
-from p2pftl.data.manifest import list_table_paths
+from p2pftl.data.image_file import FILE_CAP
+from p2pftl.data.path_names import FolderNames, is_image, list_parent_folder_names, split_words
+from p2pftl.data.volumes.formats import get_stem
 from p2pftl.importing.layouts.masks import find_masks
-from p2pftl.importing.layouts.names import list_distinctive_words, map_names_to_splits, split_words
+from p2pftl.importing.layouts.names import list_distinctive_words, map_names_to_splits
 
 COMPARED_COPIES = 20  # files that are compared to confirm a second copy of the data set
 MASK = SkipReason(codes.INVALID_LABEL, "left out: segmentation masks")
 _NESTED_COPY = SkipReason(
     codes.DUPLICATE_IMAGE, "left out: a second copy of the data set in a subfolder"
 )
-
-FolderNames = tuple[str, ...]
 
 
 @dataclass(frozen=True, repr=False)
@@ -68,6 +67,10 @@ class ImageFolder:
         names = {file: (file.stem, *reversed(folders[file])) for file in files}
         return {file: next(filter(None, map(splits.get, names[file])), "") for file in files}
 
+    def select_images(self, files: Iterable[Path]) -> ImageFolder:
+        """Return a listing of the same folder whose images are `files`."""
+        return ImageFolder(self.root, self.files, list_parent_folder_names(self.root, files))
+
     def list_files(self, *suffixes: str) -> list[Path]:
         """Return the files that have one of the lower-case `suffixes`."""
         return [file for file in self.files if file.suffix.lower() in suffixes]
@@ -86,7 +89,7 @@ class ImageFolder:
             if exact in self.images:
                 return [exact]
         path = Path(name)
-        stem = path.stem if is_image(path) else path.name
+        stem = _get_stem(path)
         folders = path.parts[:-1]
         # Look in the parallel folder first, as from labels/train to images/train.
         place = list_parent_folder_names(self.root, [near / path])[near / path]
@@ -97,7 +100,7 @@ class ImageFolder:
         # File names often start anew in each split.
         if split in self.split_folders.values():
             found = [one for one in found if self.get_split(one) in (split, "")]
-        return [one for one in found if path.name in (one.name, one.stem)] or found
+        return [one for one in found if path.name in (one.name, _get_stem(one))] or found
 
     @cached_property
     def _splits(self) -> dict[FolderNames, str]:
@@ -117,7 +120,7 @@ class ImageFolder:
         index = defaultdict(list)
         for image, names in self.images.items():
             for folder in {(), names[-1:]}:
-                index[folder, _simplify_stem(image.stem)].append(image)
+                index[folder, _simplify_stem(_get_stem(image))].append(image)
         return index
 
     @cached_property
@@ -125,7 +128,7 @@ class ImageFolder:
         places = {names: self._simplify_folders(names) for names in {*self.images.values()}}
         index = defaultdict(list)
         for image, names in self.images.items():
-            index[places[names], image.stem].append(image)
+            index[places[names], _get_stem(image)].append(image)
         return index
 
     def _simplify_folders(self, names: FolderNames) -> FolderNames:
@@ -141,25 +144,15 @@ class ImageFolder:
 
 
 def list_image_folder(
-    path: str | Path,
-    classes: Collection[str] = (),
-    *,
-    files: Sequence[Path] | None = None,
+    root: Path, files: Sequence[Path], classes: Collection[str] = ()
 ) -> ImageFolder:
-    """List the images in a data folder or zip file.
+    """List the images among the files of a data folder or zip file.
 
     Segmentation masks and a nested copy of the data set are set aside.
 
     Args:
-        classes: the declared class names, if any
-        files: the files to consider, or None for all files of the folder
-
-    Raises:
-        DataError: E301, E307 or E308 if the folder cannot be listed
+        classes: the expected class names, if any
     """
-    root = normalise_path(path)
-    if files is None:
-        files = list_table_paths(str(path))
     images = list_parent_folder_names(root, filter(is_image, files))
     left_out: dict[Path, SkipReason] = {}
     wrappers = count_wrapper_folders(images.values())
@@ -171,51 +164,6 @@ def list_image_folder(
     left_out |= dict.fromkeys(find_masks(inner, classes), MASK)
     images = {file: names for file, names in images.items() if file not in left_out}
     return ImageFolder(root, files, images, left_out)
-
-
-def is_image(path: Path) -> bool:
-    """Return whether a path has the extension of a supported image format."""
-    return path.suffix.lower() in FORMATS
-
-
-def normalise_path(path: str | Path) -> Path:
-    """Normalise a file path by expanding `~` and collapsing `..`.
-
-    The paths of an `ImageFolder` have this form.
-    """
-    return Path(os.path.normpath(Path(path).expanduser()))
-
-
-def list_parent_folder_names(root: Path, files: Iterable[Path]) -> dict[Path, FolderNames]:
-    """Return the names of the folders between `root` and each file."""
-    known: dict[str, FolderNames] = {}
-    names = {}
-    for file in files:
-        parent = os.path.dirname(file)
-        if parent not in known:
-            known[parent] = tuple(name for name, _ in list_folders_along_path(file.parent, root))
-        names[file] = known[parent]
-    return names
-
-
-def list_folders_along_path(folder: Path, root: Path) -> list[tuple[str, Path]]:
-    """Return the name and path of each folder between `root` (excluded) and `folder`.
-
-    A zip file is named without ".zip". Zipping a folder usually puts a folder of the same name
-    inside the zip file, so the two count as one level.
-    """
-    named = [(root.name, root)]
-    for part in Path(os.path.relpath(folder, root)).parts:
-        place = named[-1][1]
-        if place.suffix.lower() == ".zip" and part == place.stem:
-            named.pop()
-        named.append((get_folder_or_zip_name(place / part), place / part))
-    return named[1:]
-
-
-def get_folder_or_zip_name(path: Path) -> str:
-    """Return the name of a folder, or that of a zip file without ".zip"."""
-    return path.stem if path.suffix.lower() == ".zip" else path.name
 
 
 def count_wrapper_folders(folders: Iterable[FolderNames]) -> int:
@@ -253,6 +201,11 @@ def _have_same_bytes(first: Path, second: Path) -> bool:
     ):
         return one.read() == other.read()
     return False
+
+
+def _get_stem(path: Path) -> str:
+    """Return a name without the extension of an image. Other dots may belong to the name."""
+    return path.stem if is_image(path) or path.suffix.lower() == ".dcm" else get_stem(path)
 
 
 def _simplify_stem(stem: str) -> str:

@@ -1,252 +1,311 @@
-"""Find the tables of a data folder, and match their lines to the images."""
+"""Find the tables of a data folder that describe its images, and match their lines to the images.
+
+The column of the files is recognised by its values. The other standard columns are recognised by
+their names, see `columns`.
+"""
 
 from __future__ import annotations
 
-import os
-import re
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.archives import is_folder
-from p2pftl.data.cells import parse_value
-from p2pftl.data.columns import NO_COLUMNS, Columns
-from p2pftl.data.findings import WarningCollector
-from p2pftl.data.manifest import (
-    Manifest,
-    ManifestRow,
-    list_table_paths,
-    parse_manifest,
-    resolve_cell_path,
-)
-from p2pftl.data.tables import TABLE_SUFFIXES, Table, read_table
+from p2pftl.data.cells import normalize_id, parse_numbers
+from p2pftl.data.column_aliases import SPLIT_NAMES, is_alias
+from p2pftl.data.columns import read_cell
+from p2pftl.data.findings import WarningCollector, summarize_skip_reasons
+from p2pftl.data.manifest import find_id_column
+from p2pftl.data.path_names import MASK_WORD, find_matching_word, normalise_path
+from p2pftl.data.plain_layouts import list_tables
+from p2pftl.data.tables import Table, read_table
+from p2pftl.importing.columns import copy_columns, find_column, make_column_question
+from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
 from p2pftl.importing.layouts.image_folder import ImageFolder
+from p2pftl.importing.options import ImportOptions
 
-MAX_TABLES = 20
 SAMPLED_LINES = 200
-_STANDARD_NAMES = ("labels", "manifest")
-_OUTPUT_NAME = re.compile(r"(?i)submission|prediction")
-_ORIGIN_COLUMNS = frozenset({"patient", "site", "scanner", "split"})
+STANDARD_NAMES = ("labels", "manifest")
 
 
-@dataclass(frozen=True)
-class TableReader:
-    """A reader of the CSV tables that give labels and patients for a folder's images.
+@dataclass(frozen=True, repr=False)
+class MatchedTable:
+    """A user's table with copies of its columns under the standard names.
 
     Attributes:
-        notes, targets, at_site, further: see `read_manifest`
+        sources: the user's name of each standard column
+        id_column: "file", or the column of DICOM ids that replaces it
+    """
+
+    table: Table
+    sources: Mapping[str, str]
+    id_column: str = "file"
+
+    @property
+    def path(self) -> Path:
+        return Path(self.table.name)
+
+    @property
+    def other_columns(self) -> list[str]:
+        """The columns whose meaning is unknown."""
+        known = {"", self.id_column, "study", "series", *self.sources, *self.sources.values()}
+        return [name for name in self.table.columns if name not in known]
+
+    def name_column(self, standard: str, name: str) -> MatchedTable:
+        """Return the table with the column `name` in the role of a standard one."""
+        table = copy_columns(self.table, {standard: name})
+        return replace(self, table=table, sources={**self.sources, standard: name})
+
+
+def read_tables(files: Sequence[Path], given: Path | None) -> list[Table]:
+    """Read the tables among a folder's files, and the one that the user has named.
+
+    Raises:
+        DataError: E301, E307, E308 or E334 if that table, labels.csv or manifest.csv is unreadable
+    """
+    paths = [one for one in list_tables(files) if not given or one.resolve() != given.resolve()]
+    tables = []
+    for path in filter(None, (given, *paths)):
+        try:
+            tables.append(read_table(str(path), allow_ragged=True))
+        except DataError:  # any other CSV file may lie in the folder
+            if path == given or (not given and path.stem.lower() in STANDARD_NAMES):
+                raise
+    return tables
+
+
+@dataclass(frozen=True, repr=False)
+class TableReader:
+    """A reader of the tables that describe the images of one folder.
+
+    Attributes:
+        is_dicom: whether a column of DICOM ids can replace the column of the files
     """
 
     folder: ImageFolder
-    notes: WarningCollector
-    targets: Sequence[str] = ()
-    at_site: bool = False
-    further: Columns = NO_COLUMNS
+    tables: Sequence[Table]
+    options: ImportOptions
+    is_dicom: bool = False
 
-    def read_table(self, name: str) -> Table:
-        """Read a label table, converting one-hot class columns to a single column `label`."""
-        return merge_one_hot_columns(read_table(name, allow_ragged=True), self.targets)
-
-    def find_label_tables(self) -> list[Table]:
-        """Find the CSV tables in the data folder that give labels or targets for its images."""
-        wanted = [name.lower() for name in self.targets] or ["label"]
-        return [
-            table
-            for table in self._list_tables_of_images()
-            if all(any(cells.get(name) for _, cells in table.lines) for name in wanted)
-        ]
-
-    def read_patients_sites_and_splits(self) -> dict[Path, ManifestRow]:
-        """Read each image's patient, site, scanner and split from the folder's tables, if any.
-
-        Class folders, Pascal VOC and YOLO have no place for these.
+    @cached_property
+    def matched(self) -> list[MatchedTable]:
+        """The tables whose lines name images of the folder.
 
         Raises:
-            DataError: E334 for an invalid table, E335 for several tables of the same images
+            DataError: E335 if several columns of a table could have the same meaning
         """
-        tables = []
-        for table in self._list_tables_of_images():
-            if columns := sorted(_ORIGIN_COLUMNS.intersection(table.columns)):
-                # A table of boxes repeats the image in several lines.
-                columns.append("file")
-                lines = {tuple(cells[c] for c in columns): (n, cells) for n, cells in table.lines}
-                tables.append(replace(table, lines=tuple(lines.values())))
-        if not tables:
-            return {}
-        _, manifest = self.join_tables(tables, has_labels=False)
-        self.notes.findings += manifest.findings
-        return {row.file: row for row in manifest.rows}
+        return [*filter(None, map(self._match_table, self.tables))]
 
-    def join_tables(
-        self, tables: Sequence[Table], *, has_labels: bool = True
-    ) -> tuple[Sequence[Table], Manifest]:
-        """Combine label tables that describe different images into one list of rows.
+    @property
+    def candidates(self) -> list[MatchedTable]:
+        """The tables that may give the labels or masks, according to the options."""
+        if self.options.labels or self.options.folders:
+            return [one for one in self.matched if one.path == self.options.table]
+        return self.matched
+
+    def import_tables(self, use: str, tables: Sequence[MatchedTable]) -> ImportedData:
+        """Join tables that describe different images.
 
         Of several tables for the same images, `labels.csv` or `manifest.csv` is used.
 
-        Returns:
-            The tables that were used, and their rows.
-
         Raises:
-            DataError: E335 if the choice is not clear; the errors of `read_manifest`
+            DataError: E335 if the choice of the table, or of a line's image, is not clear
         """
-        standard = [one for one in tables if Path(one.name).stem.lower() in _STANDARD_NAMES]
+        standard = [one for one in tables if one.path.stem.lower() in STANDARD_NAMES]
         for chosen in filter(None, (tables, standard)):
-            # The faults of a table that is not chosen must not be reported.
-            trial = replace(self, notes=WarningCollector())
-            rows = trial._concatenate_tables(chosen, has_labels).rows if chosen[1:] else ()
-            if len({row.file for row in rows}) == len(rows):
-                return chosen, self._concatenate_tables(chosen, has_labels)
+            # If there is more than one table, a name such as test.csv gives the split.
+            paths = [one.path for one in chosen]
+            splits = self.folder.find_splits_of_files(paths) if paths[1:] else {}
+            parts = [[*self.read_rows(one, splits.get(one.path, ""))] for one in chosen]
+            column = chosen[0].id_column
+            ids = [key for part in parts for key in {row.get(column) for row in part}]
+            if len({*ids}) == len(ids):
+                return self._describe_rows(use, chosen, [row for part in parts for row in part])
         raise DataError(
             codes.AMBIGUOUS_LAYOUT,
             f"{len(tables)} tables describe some of the same images: which one is to be used?",
             where=str(self.folder.root),
-            fix="call it labels.csv, or name it by `p2pftl new --labels FILE` or data.manifest",
+            fix="call it labels.csv, or name it by `p2pftl new --labels FILE`",
         )
 
-    def read_rows(self, table: Table, split: str = "", *, has_labels: bool = True) -> Manifest:
-        """Parse the rows of a label table, and match each row to an image file.
+    def read_rows(self, matched: MatchedTable, split: str = "") -> Iterator[Row]:
+        """Yield the lines of a table with complete paths, and with the standard column names.
 
-        Paths that lack their folders or extension are completed.
+        A path that matches no image is kept, so that the data source reports it.
 
-        Without a column `split`, a row has the table's `split`, or else that of its folders. A
-        path that matches no image is kept, and is reported when the file is opened.
+        Args:
+            split: the split of all lines, unless the table has such a column
 
         Raises:
-            DataError: E335 for names that match several images; the errors of `read_manifest`
+            DataError: E335 for a name that matches several images
         """
-        folder = self.folder
-        manifest = parse_manifest(
-            table,
-            str(folder.root),
-            self.targets,
-            allow_ids=False,
-            at_site=self.at_site,
-            further=self.further,
-            has_labels=has_labels,
-            notes=self.notes,
+        table = matched.table
+        near = matched.path.parent
+        hint = split or self.folder.find_splits_of_files([matched.path])[matched.path]
+        # A column of sites keeps its own name too, because it can serve as a subgroup.
+        renamed = {name for key, name in matched.sources.items() if key not in ("site", "scanner")}
+        columns = [name for name in table.columns if name in matched.sources or name not in renamed]
+        for number, cells in table.lines:
+            row = {name: read_cell(table, cells, name) for name in columns if name}
+            if own_split := row.get("split", split):
+                row["split"] = SPLIT_NAMES.get(own_split.lower(), own_split)
+            for column, find in (("file", self._find_files), ("mask", self._find_masks)):
+                found = find(cells[column], near, hint) if column in matched.sources else []
+                if found[1:]:
+                    found = find(cells[column], near, row.get("split", "")) or found
+                if found[1:]:
+                    problem = "this line of the table matches several image files: which is meant?"
+                    fix = "write each path with its folders and extension"
+                    where = f"{table.name}:{number}"
+                    raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=where, fix=fix)
+                if found:
+                    row[column] = format_cell(self.folder.root, *found)
+            yield row
+
+    def _describe_rows(
+        self, use: str, tables: Sequence[MatchedTable], rows: Sequence[Row]
+    ) -> ImportedData:
+        first = tables[0]
+        name = self.name_table(first.path) if len(tables) == 1 else f"{len(tables)} tables"
+        stated = {key: f"the column {column} of {name}" for key, column in first.sources.items()}
+        lines = WarningCollector()
+        for one in tables:
+            one.table.record_line_count_and_errors(lines)
+        ragged = summarize_skip_reasons(lines.reasons["lines"], lines.totals["lines"], "lines")
+        return ImportedData(
+            use,
+            self.folder.root,
+            f"labelled in {stated.get('label', name)}",
+            rows,
+            id_column=first.id_column,
+            stated=stated,
+            tables=[one.path for one in tables],
+            notes=[*ragged, *dict.fromkeys(note for one in tables for note in one.table.findings)],
         )
-        path = Path(table.name)
-        hint = split or folder.find_splits_of_files([path])[path]
-        examples = self._map_folders_to_images()
-        rows: dict[Path, ManifestRow] = {}
-        unclear = []
-        for row in manifest.rows:
-            found = [row.file]
-            if row.file not in folder.images and row.file not in examples:
-                name = os.path.relpath(row.file, folder.root)
-                if path.parent / name in examples:
-                    found = [path.parent / name]
-                elif row.file not in folder.left_out:
-                    found = folder.find_images(name, path.parent, hint) or found
-                if len(found) > 1:
-                    found = folder.find_images(name, path.parent, row.split) or found
-            file = found[0]
-            if len(found) > 1 or file in rows:
-                unclear.append(row.where)
-            own_split = row.split
-            if "split" not in table.columns:
-                own_split = split or folder.get_split(examples.get(file, file))
-            is_changed = (file, own_split) != (row.file, row.split)
-            rows[file] = replace(row, file=file, split=own_split) if is_changed else row
-        if unclear:
-            raise DataError(
-                codes.AMBIGUOUS_LAYOUT,
-                f"{len(unclear)} of {len(manifest.rows)} lines of the label table are ambiguous:"
-                " each matches several image files, or the same image as another line. Which"
-                " files are meant?",
-                where=unclear[0],
-                fix="write each path with its folders and extension",
+
+    def name_table(self, path: Path) -> str:
+        """Return the name of a table for a message, unless it may be that of one patient."""
+        is_common = all(image.is_relative_to(path.parent) for image in self.folder.images)
+        is_named = path == self.options.table or path.stem.lower() in STANDARD_NAMES
+        return path.name if is_named or (is_common and len(self.tables) <= 6) else "a table"
+
+    def _match_table(self, table: Table) -> MatchedTable | None:
+        """Find the standard columns of a table, or return None if it describes no image."""
+        given = {key: name for key, name in self.options.columns.items() if name in table.columns}
+        id_column, id_field = find_id_column(table) if self.is_dicom else ("file", "")
+        file = given.get("file") or self._find_file_column(table, id_column if id_field else None)
+        if file is None and not id_field:
+            return None
+        sources = {"file": file, "mask": given.get("mask") or self._find_mask_column(table, file)}
+        # A column has one meaning, except that it can name both the patient and the file.
+        taken = {*sources.values(), *given.values()}
+        for standard in ("patient", "site", "scanner", "split", "label"):
+            free = [name for name in table.columns if standard == "patient" or name not in taken]
+            if standard == "patient" and id_field == "patient":
+                free.remove(id_column)  # the headers also tell institutions apart
+            sources[standard] = given.get(standard) or find_column(
+                replace(table, columns=tuple(free)), standard
             )
-        return replace(manifest, rows=tuple(rows.values()))
+        found = {standard: name for standard, name in sources.items() if name is not None}
+        return MatchedTable(copy_columns(table, found), found, "file" if file else id_column)
 
-    def _concatenate_tables(self, tables: Sequence[Table], has_labels: bool) -> Manifest:
-        """Concatenate the rows of several label tables.
+    def _find_file_column(self, table: Table, id_column: str | None) -> str | None:
+        """Return the column whose values name the images, or None.
 
-        If there is more than one table, a name such as test.csv gives the split.
+        Raises:
+            DataError: E335 if the values of several columns name different images
         """
-        paths = [Path(table.name) for table in tables]
-        splits = self.folder.find_splits_of_files(paths) if len(tables) > 1 else {}
-        parts = [
-            self.read_rows(table, splits.get(path, ""), has_labels=has_labels)
-            for table, path in zip(tables, paths, strict=True)
+        near = Path(table.name).parent
+        lines = [cells for _, cells in sample_evenly(table.lines, SAMPLED_LINES)]
+        found = {}
+        for name in table.columns:
+            cells = [line[name] for line in lines]
+            is_numeric = len(parse_numbers(cells)) == len(cells)
+            # A row number, or an age beside a DICOM id, can match a file name by chance.
+            if name == id_column or (is_numeric and name != "file" and (id_column or not name)):
+                continue
+            matches = [self._find_files(cell, near) for cell in cells]
+            files = {file for own in matches for file in own}
+            is_plausible = _are_mostly_distinct([own[0] for own in matches if own], len(cells))
+            if files and (is_alias(name, "file") or is_plausible):
+                are_images = not files <= self.folder.left_out.keys() and not _names_masks(name)
+                rank = name == "file", are_images, not is_numeric, is_alias(name, "file")
+                found[name] = (*rank, sum(len(own) == 1 for own in matches)), matches
+        if not found:
+            return (
+                "file"
+                if Path(table.name) == self.options.table and "file" in table.columns
+                else None
+            )
+        best = max(found, key=lambda name: found[name][0])
+        rank, matches = found[best]
+        rivals = [
+            name for name, own in found.items() if own[0][:-1] == rank[:-1] and own[1] != matches
         ]
-        return replace(
-            parts[0],
-            rows=tuple(row for part in parts for row in part.rows),
-            findings=tuple(dict.fromkeys(one for part in parts for one in part.findings)),
-            left_out=frozenset(file for part in parts for file in part.left_out),
-        )
+        if rivals := [name for name in rivals if 2 * found[name][0][-1] > rank[-1]]:
+            raise make_column_question(table, "file", [best, *rivals])
+        return best
 
-    def _map_folders_to_images(self) -> dict[Path, Path]:
-        """Map every folder that holds images to one example image inside it."""
-        examples = {names: image for image, names in self.folder.images.items()}
-        return {parent: image for image in examples.values() for parent in image.parents}
+    def _find_mask_column(self, table: Table, file: str | None) -> str | None:
+        """Return the column whose values name the masks, or None."""
+        near = Path(table.name).parent
+        lines = [cells for _, cells in sample_evenly(table.lines, SAMPLED_LINES)]
+        for name in sorted(table.columns, key=lambda name: name != "mask"):
+            if file is None or name == file or not _names_masks(name):
+                continue
+            cells = [line[name] for line in lines if line[name]]
+            masks = [mask for cell in cells for mask in self._find_masks(cell, near)[:1]]
+            has_names = len(parse_numbers(cells)) < len(cells)
+            if has_names and _are_mostly_distinct(masks, len(cells)):
+                return name
+        return "mask" if "mask" in table.columns else None
 
-    def _list_tables_of_images(self) -> Iterator[Table]:
-        folder = self.folder
-        folders = self._map_folders_to_images()
-        for path in list_tables(folder.files):
-            try:
-                table = self.read_table(str(path))
-            except DataError:
-                if path.stem.lower() in _STANDARD_NAMES:
-                    raise
-                continue  # any other CSV file may lie in the folder
-            lines = table.lines[:: 1 + len(table.lines) // SAMPLED_LINES]
-            names = (cells.get("file", "").replace("\\", "/") for _, cells in lines)
-            if any(
-                folder.find_images(name, path.parent)
-                or folders.keys() & {folder.root / name, path.parent / name}
-                for name in filter(None, names)
-            ):
-                yield table
+    def _find_files(self, cell: str, near: Path, split: str = "") -> list[Path]:
+        """Return the images or folders that a cell can mean. See `ImageFolder.find_images`."""
+        name = cell.replace("\\", "/")
+        if not name or (exact := self._find_exact_path(name, near)):
+            return exact if name else []
+        images = self.folder.find_images(name, near, split)
+        return images if len(images) == 1 else self._folders.get(normalize_id(name), images)
+
+    def _find_masks(self, cell: str, near: Path, split: str = "") -> list[Path]:
+        name = cell.replace("\\", "/")
+        found = self._masks.find_images(name, near, split) if name else []
+        return found if len(found) == 1 or not name else self._find_exact_path(name, near) or found
+
+    def _find_exact_path(self, name: str, near: Path) -> list[Path]:
+        paths = (normalise_path(base / name) for base in (near, self.folder.root))
+        return [path for path in paths if path in self._places][:1]
+
+    @cached_property
+    def _masks(self) -> ImageFolder:
+        return self.folder.select_images(self.folder.left_out)
+
+    @cached_property
+    def _places(self) -> set[Path]:
+        """All files, and the folders between them and the data folder."""
+        folders = {file.parent for file in self.folder.files}
+        parents = {parent for folder in folders for parent in folder.parents}
+        root = self.folder.root
+        return {*self.folder.files, *folders, *parents} - {root, *root.parents}
+
+    @cached_property
+    def _folders(self) -> dict[str, list[Path]]:
+        """The folders that hold images, by their names."""
+        by_name = defaultdict(list)
+        folders = {image.parent for image in self.folder.images}
+        for folder in folders.union(*(folder.parents for folder in folders)) & self._places:
+            by_name[normalize_id(folder.name)].append(folder)
+        return dict(by_name)
 
 
-def merge_one_hot_columns(table: Table, targets: Sequence[str]) -> Table:
-    """Add a column `label` if the table has a 0/1 column for each class, as that of ISIC does."""
-    known = {"", "file", *_ORIGIN_COLUMNS}.union(*table.aliases.values())
-    classes = [column for column in table.columns if column not in known]
-    if targets or "label" in table.columns or len(classes) < 2:
-        return table
-    lines = []
-    for number, cells in table.lines:
-        marked = [column for column in classes if parse_value(cells[column]) != 0]
-        if len(marked) != 1 or parse_value(cells[marked[0]]) != 1:
-            return table
-        lines.append((number, cells | {"label": marked[0]}))
-    return replace(table, columns=(*table.columns, "label"), lines=tuple(lines))
+def _names_masks(column: str) -> bool:
+    return bool(find_matching_word(column, MASK_WORD))
 
 
-def list_tables(files: Sequence[Path]) -> list[Path]:
-    """List the CSV and TSV files that could hold labels, the least deeply nested first.
-
-    Files that hold predictions are left out.
-    """
-    tables = [file for file in files if file.suffix.lower() in TABLE_SUFFIXES]
-    tables = [file for file in tables if not _OUTPUT_NAME.search(file.stem)]
-    return sorted(tables, key=lambda file: len(file.parts))[:MAX_TABLES]
-
-
-def list_files_in_table(table: Path) -> list[Path] | None:
-    """List the image files that a label table names.
-
-    This avoids listing the table's whole folder, which may hold many unrelated files.
-
-    Returns:
-        The files, or None if some must be searched for.
-    """
-    files = []
-    for _, cells in read_table(str(table), allow_ragged=True).lines:
-        with suppress(DataError):  # reported when the table is parsed
-            path = resolve_cell_path(cells.get("file", ""), table.parent, "")
-            if is_folder(path):
-                files += list_table_paths(str(path))
-            elif os.path.lexists(path):
-                files.append(path)
-            else:
-                return None
-    return files
+def _are_mostly_distinct(files: Collection[Path], lines: int) -> bool:
+    """Return whether most lines name a file of their own, which classes and sites do not."""
+    return 2 * len({*files}) > lines

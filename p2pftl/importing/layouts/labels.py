@@ -1,265 +1,233 @@
-"""Label the images of a folder, from its tables or from its class folders."""
+"""Label the images or volumes of a folder, from its tables or from its class folders."""
 
 from __future__ import annotations
 
-import difflib
-from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
-from pathlib import Path
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.archives import list_folders
-from p2pftl.data.class_names import simplify_spelling
-from p2pftl.data.files import describe_file_by_position
-from p2pftl.data.findings import DataWarning, SkipReason
-from p2pftl.data.manifest import NOT_IN_TABLE, Manifest, ManifestRow
-from p2pftl.importing.layouts.class_folders import (
-    MAX_CLASSES,
-    ClassFolders,
-    FolderLevels,
-    read_class_folders,
-)
-from p2pftl.importing.layouts.image_folder import (
-    MASK,
-    ImageFolder,
-    get_folder_or_zip_name,
-    list_folders_along_path,
-)
-from p2pftl.importing.layouts.label_tables import TableReader
-from p2pftl.importing.layouts.names import find_split_in_path
-
-_NO_CLASS = SkipReason(codes.INVALID_LABEL, "left out: not in a class folder")
+from p2pftl.data.cells import parse_numbers, parse_value
+from p2pftl.data.findings import DataWarning
+from p2pftl.data.import_record import list_unlisted_files
+from p2pftl.data.path_names import list_folders_along_path
+from p2pftl.importing.columns import list_cells, make_column_question
+from p2pftl.importing.imported_data import ImportedData, Row, format_cell
+from p2pftl.importing.layouts.class_folders import MAX_CLASSES, ClassFolders
+from p2pftl.importing.layouts.image_folder import ImageFolder
+from p2pftl.importing.layouts.label_tables import MatchedTable, TableReader
+from p2pftl.importing.options import ImportOptions
 
 
-@dataclass(frozen=True, repr=False)
-class ImageLabels:
-    """The labels of a folder's images, whether they come from tables or from class folders.
-
-    Attributes:
-        manifest: one row for each image, or for each folder whose images share a label. There are
-            no rows if the folder has no labels.
-        left_out: the reason for each image file that has no row
-        tables: the tables that hold the labels
-        class_folders: the reading of the folders, if they hold the labels
-    """
-
-    manifest: Manifest
-    left_out: Sequence[SkipReason]
-    tables: Sequence[Path] = ()
-    class_folders: ClassFolders | None = None
+def list_label_tables(reader: TableReader) -> list[MatchedTable]:
+    """Return the tables that clearly hold the labels, or the targets that the options ask for."""
+    options = reader.options
+    tables = reader.candidates
+    if options.has_targets:
+        return [one for one in tables if _list_targets(one, options)]
+    if options.label_columns:
+        return [one for one in tables if one.sources.get("label") == options.columns.get("label")]
+    tables = [*map(_merge_one_hot_columns, tables)]
+    return [one for one in tables if "label" in one.sources and any(list_cells(one.table, "label"))]
 
 
-def read_image_labels(
-    reader: TableReader,
-    manifest: str | None = None,
-    levels: FolderLevels | None = None,
-    classes: Collection[str] = (),
-    *,
-    find_patients: bool = True,
-) -> ImageLabels:
-    """Read the labels of a folder's images from CSV tables or from class folder names.
-
-    If neither `manifest` nor `levels` is given, the folder's tables are used, or else its class
-    folders.
-
-    The images are those of `reader.folder`.
-
-    Args:
-        classes: the declared class names, if any
-        find_patients: whether to look for the patients of images in class folders
+def import_label_tables(
+    reader: TableReader, use: str, tables: Sequence[MatchedTable], by_folder: ClassFolders | None
+) -> ImportedData:
+    """Import the result of `list_label_tables`, and compare it with any class folders.
 
     Raises:
-        DataError: E335 for an ambiguous layout, E302 for images that have only masks, E303 if
-            scanner folders differ in their classes; the errors of `read_manifest`
+        DataError: E335 if the tables and the folders disagree, or the labels are hardly classes
     """
+    options = reader.options
+    data = reader.import_tables(use, tables)
+    if options.has_targets:
+        return replace(data, keys={"targets": _list_targets(tables[0], options)})
+    labels = {row["label"] for row in data.rows} - {""}
+    are_numbers = len(parse_numbers(labels)) == len(labels)
+    if are_numbers and len(labels) > MAX_CLASSES and not options.task:
+        raise _make_regression_question(tables[0], len(labels))
+    root = data.path
+    folders = {file: one.label for file, one in by_folder.labels.items()} if by_folder else {}
+    pairs = Counter(
+        (folders[root / row["file"]], row["label"])
+        for row in data.rows
+        if row["label"] and root / row.get("file", "") in folders
+    )
+    differing = sum(count for (folder, label), count in pairs.items() if folder != label)
+    if differing and labels <= {*folders.values()} and not options.table:
+        problem = f"a table and the class folders disagree on {differing} of {pairs.total()} images"
+        raise _make_table_question(problem, reader)
+    names = dict(pairs.keys())
+    if not len(pairs) == len(names) == len(labels) == len({*names.values()}):
+        names = {}
+    elif not (labels <= {*options.classes} or options.table) and (are_numbers or options.classes):
+        # The folders say the same as the table, and have better names for the classes.
+        better = {label: folder for folder, label in names.items()}
+        rows = [{**row, "label": better.get(row["label"], "")} for row in data.rows]
+        data = replace(data, rows=rows, layout="in class folders, which a table repeats")
+        names = {folder: folder for folder in names}
+    listed = {root / row.get("file", "") for row in data.rows}
+    spare_rows = [
+        {"file": format_cell(root, image), "label": names.get(folders.get(image, ""), "")}
+        for image in list_unlisted_files([*reader.folder.images], listed)
+    ]
+    return replace(data, spare_rows=spare_rows)
+
+
+def import_other_labels(
+    reader: TableReader, use: str, by_folder: ClassFolders | None
+) -> ImportedData:
+    """Label the images by their folders, or else by a table's column of unknown meaning.
+
+    Without either, the rows have empty labels for the user to fill.
+
+    Raises:
+        DataError: E335 if the labels could be in several places, E333 if the options name none
+    """
+    options = reader.options
     folder = reader.folder
-    if manifest:
-        return _label_by_tables(
-            folder, reader.read_rows(reader.read_table(manifest)), [Path(manifest)]
+    tables = [one for one in reader.candidates if one.other_columns and "mask" not in one.sources]
+    if options.has_targets or options.label_columns or (options.labels and not tables):
+        problem = "found no table with such labels for the images"
+        fix = "check the names of the table and its columns; --file-column names that of the files"
+        raise DataError(codes.INVALID_LABEL, problem, where=str(folder.root), fix=fix)
+    if by_folder and not by_folder.question and not options.table:
+        for one in tables:
+            if not options.classes and _contradicts_folders(reader, one, by_folder):
+                problem = (
+                    f"the column {one.other_columns[0]} and the folders give different classes"
+                )
+                raise _make_table_question(problem, reader)
+        return _import_class_folders(use, by_folder, folder)
+    if tables:
+        return import_label_tables(reader, use, [*map(_use_remaining_column, tables)], None)
+    if by_folder:
+        fix = (
+            "answer by `p2pftl new --folders LEVELS`, such as class, scanner/class or"
+            " patient/class, or add labels.csv with the columns file,label"
         )
-    # All sites of a live federation must group their images alike, so they infer no patients.
-    infer_patients = find_patients and not reader.at_site
-    by_folder = read_class_folders(folder, levels, classes, find_patients=infer_patients)
-    if not levels and (candidates := reader.find_label_tables()):
-        tables, joined = reader.join_tables(candidates)
-        _check_table_agrees(joined, by_folder, folder)
-        # Equivalent class folders are preferred, because they have better class names.
-        needs_table = reader.targets or reader.further.covariates or reader.further.subgroups
-        if needs_table or not _repeats_folders(joined, by_folder):
-            return _label_by_tables(folder, joined, [Path(table.name) for table in tables])
-    if by_folder.question:
-        raise make_ambiguous_folders_error(by_folder.question, folder)
-    if not classes and len(by_folder.count_images()) < 2 and MASK in folder.left_out.values():
-        raise DataError(
-            codes.TOO_FEW_CLASSES,
-            "the folder is a segmentation data set, with images and masks but no classes."
-            " To segment, use the source volumes with pictures: true",
-            where=str(folder.root),
-            fix="to classify the images, add labels.csv with the columns file,label",
-        )
-    if levels and levels.startswith("scanner"):
-        _check_same_classes(by_folder, folder)
-    left_out = [*folder.left_out.values()]
-    left_out += [_NO_CLASS] * (len(folder.images) - len(by_folder.labels))
-    rows = _list_folder_rows(by_folder, folder)
-    if not levels and find_patients and "patient" not in by_folder.levels:
-        rows = _add_origins(rows, reader)
-    warnings = _warn_of_shared_patients(by_folder)
-    return ImageLabels(Manifest(tuple(rows), warnings), left_out, class_folders=by_folder)
+        raise DataError(codes.AMBIGUOUS_LAYOUT, by_folder.question, where=str(folder.root), fix=fix)
+    # A DICOM series has one label, unless the user lists its files.
+    places = {image.parent if reader.is_dicom else image: None for image in folder.images}
+    rows = [{"file": format_cell(folder.root, place), "label": ""} for place in places]
+    return ImportedData(use, folder.root, "without labels", rows)
 
 
-def divide_class_folders(
-    folder: ImageFolder, levels: FolderLevels | None, classes: Collection[str]
-) -> dict[str, Manifest]:
-    """Label each image by its own path, and return the rows of each patient or unnamed image."""
-    by_names = {}
-    for names, image in {names: image for image, names in folder.images.items()}.items():
-        alone = ImageFolder(folder.root, [image], {image: names})
-        for label in read_class_folders(
-            alone, levels, classes, find_patients=False
-        ).labels.values():
-            by_names[names] = replace(label, split=find_split_in_path(names))
-    labels = {image: by_names[names] for image, names in folder.images.items() if names in by_names}
-    rows = defaultdict(list)
-    for row in _list_folder_rows(ClassFolders(levels or "class", labels), folder):
-        # Plain numbers start anew in each folder. Any other name is one person everywhere.
-        name = row.patient.rpartition("/")[2]
-        key = row.patient if name.isdecimal() else name
-        rows[key or str(row.file)].append(row)
-    return {key: Manifest(tuple(own)) for key, own in rows.items()}
+def _list_targets(matched: MatchedTable, options: ImportOptions) -> list[str]:
+    """Return the table's columns of targets, or [] if it lacks those that the options name.
 
-
-def make_ambiguous_folders_error(question: str, folder: ImageFolder) -> DataError:
-    """Build the error that asks the user to clarify an ambiguous folder structure."""
-    fix = (
-        "answer by `p2pftl new --folders LEVELS` or data.folders, such as class, scanner/class or"
-        " patient/class, or add labels.csv with the columns file,label"
-    )
-    return DataError(codes.AMBIGUOUS_LAYOUT, question, where=str(folder.root), fix=fix)
-
-
-def _label_by_tables(folder: ImageFolder, manifest: Manifest, tables: list[Path]) -> ImageLabels:
-    listed = {row.file for row in manifest.rows}
-    left_out = [*folder.left_out.values()]
-    if listed <= folder.left_out.keys():  # the table is about these files on purpose
-        left_out = [why for file, why in folder.left_out.items() if file not in listed]
-    else:  # a script that lists every file of a folder also lists the masks
-        masks = {file for file, why in folder.left_out.items() if why == MASK}
-        manifest = replace(manifest, rows=tuple(r for r in manifest.rows if r.file not in masks))
-    unlisted = (
-        image for image in folder.images if image not in listed and not manifest.is_left_out(image)
-    )
-    left_out += [NOT_IN_TABLE for image in unlisted if listed.isdisjoint(image.parents)]
-    return ImageLabels(manifest, left_out, tables)
-
-
-def _add_origins(rows: Sequence[ManifestRow], reader: TableReader) -> list[ManifestRow]:
-    """Add patients, sites and splits from a CSV table to images labelled by class folders.
-
-    The rows stay unchanged if the data folder has no such table.
+    Raises:
+        DataError: E335 if a regression could have several targets
     """
-    origins = reader.read_patients_sites_and_splits()
-    if origins:
-        problem = "have no line in the table of patients, sites or splits"
-        unlisted = sum(row.file not in origins for row in rows)
-        reader.notes.add_counted_warning(
-            codes.PATIENT_IDENTITY, problem, unlisted, len(rows), "images"
-        )
-    completed = []
-    for row in rows:
-        if origin := origins.get(row.file):
-            row = replace(origin, label=row.label, scanner=origin.scanner or row.scanner)
-        completed.append(row)
-    return completed
+    table = matched.table
+    if options.label_columns:
+        has_all = all(name.lower() in table.columns for name in options.label_columns)
+        return [*options.label_columns] if has_all else []
+    values = {
+        name: {*map(parse_value, filter(None, list_cells(table, name)))}
+        for name in ("label", *matched.other_columns)
+        if name in table.columns
+    }
+    if options.task == "multilabel":
+        return [name for name, own in values.items() if own == {0, 1}]
+    names = [name for name, own in values.items() if {*map(type, own)} == {float}]
+    if names[1:] and "label" not in names:
+        raise make_column_question(table, "label", names)
+    return names[:1]
 
 
-def _list_folder_rows(by_folder: ClassFolders, folder: ImageFolder) -> list[ManifestRow]:
-    """Convert the labels that class folders give into the rows of a label table.
-
-    There is a row for each image, or for each patient folder inside a class folder.
-    """
-    has_folder_rows = by_folder.levels.endswith("patient")
-    root = str(folder.root)
-    rows: dict[Path, ManifestRow] = {}
-    for number, (image, one) in enumerate(by_folder.labels.items(), 1):
-        where = describe_file_by_position(root, number, len(by_folder.labels))
-        path = image
-        patient = ""
-        if one.patient:
-            # Plain numbers start anew in each class. Any other name is one person in all classes.
-            scope = one.label if has_folder_rows and one.patient.isdecimal() else ""
-            patient = "/".join((one.scanner, one.split, scope, one.patient))
-        if has_folder_rows:
-            path = dict(list_folders_along_path(image.parent, folder.root))[one.patient]
-        if path not in rows:
-            rows[path] = ManifestRow(where, path, one.label, patient, one.split, one.scanner)
-    return [*rows.values()]
+def _merge_one_hot_columns(matched: MatchedTable) -> MatchedTable:
+    """Add a column `label` if the table has a 0/1 column for each class, as that of ISIC does."""
+    classes = matched.other_columns
+    if "label" in matched.sources or len(classes) < 2:
+        return matched
+    lines = []
+    for number, cells in matched.table.lines:
+        marked = [column for column in classes if parse_value(cells[column]) != 0]
+        if len(marked) != 1 or parse_value(cells[marked[0]]) != 1:
+            return matched
+        lines.append((number, cells | {"label": marked[0]}))
+    columns = [name for name in matched.table.columns if name not in classes]
+    table = replace(matched.table, columns=(*columns, "label"), lines=tuple(lines))
+    return replace(matched, table=table, sources={**matched.sources, "label": "for each class"})
 
 
-def _warn_of_shared_patients(by_folder: ClassFolders) -> tuple[DataWarning, ...]:
-    """Return a warning if patient folders of the same name occur in several splits."""
+def _use_remaining_column(matched: MatchedTable) -> MatchedTable:
+    """Take a table's only column of unknown meaning for the label, or raise E335."""
+    column, *others = matched.other_columns
+    if others:
+        error = make_column_question(matched.table, "label", matched.other_columns)
+        error.fix += "; for several columns of 0 and 1, add --task multilabel"
+        raise error
+    named = matched.name_column("label", column)
+    if not _could_be_classes(cells := list_cells(matched.table, column)):
+        raise _make_regression_question(named, len({*cells}))
+    return named
+
+
+def _could_be_classes(cells: Sequence[str]) -> bool:
+    return 1 < len({*cells} - {""}) <= min(MAX_CLASSES, len(cells) / 2)
+
+
+def _contradicts_folders(reader: TableReader, matched: MatchedTable, folders: ClassFolders) -> bool:
+    """Return whether a table's only column of unknown meaning differs from the folders."""
+    column, *others = matched.other_columns
+    if others or matched.id_column != "file":
+        return False
+    labelled = (
+        (folders.labels.get(reader.folder.root / r["file"]), r) for r in reader.read_rows(matched)
+    )
+    pairs = {(one.label, row[column]) for one, row in labelled if one}
+    return _could_be_classes(list_cells(matched.table, column)) and len(pairs) > len(dict(pairs))
+
+
+def _import_class_folders(use: str, by_folder: ClassFolders, folder: ImageFolder) -> ImportedData:
+    rows = {row["file"]: row for row in _list_folder_rows(use, by_folder, folder)}
+    layout = "in class folders"
+    if by_folder.levels != "class":
+        layout += f", read as {by_folder.levels}"
     places = {(one.scanner, one.patient, one.split) for one in by_folder.labels.values()}
     splits = Counter((scanner, patient) for scanner, patient, _ in places if patient)
-    if not (shared := sum(count > 1 for count in splits.values())):
-        return ()
+    shared = sum(count > 1 for count in splits.values())
     problem = "occur in several splits; if they are the same people, scores are optimistic"
-    return (DataWarning(codes.PATIENT_IDENTITY, problem, shared, len(splits), "patient folders"),)
+    warning = DataWarning(codes.PATIENT_IDENTITY, problem, shared, len(splits), "patient folders")
+    return ImportedData(
+        use,
+        folder.root,
+        layout,
+        [*rows.values()],
+        patient_origin="from their folders" if splits and use != "dicom" else "",
+        notes=[warning] if shared else [],
+    )
 
 
-def _repeats_folders(manifest: Manifest, by_folder: ClassFolders) -> bool:
-    """Return whether a label table only repeats the information in the class folders."""
-    labels = by_folder.labels
-    rows = manifest.rows
-    if by_folder.question or by_folder.look_like_patient_folders():
-        return False
-    if {row.file for row in rows} != labels.keys():
-        return False
-    if any(
-        r.patient or r.scanner or r.site or r.bag or r.split != labels[r.file].split for r in rows
-    ):
-        return False
-    pairs = {(labels[row.file].label, row.label) for row in rows}
-    folders, names = map(set, zip(*pairs, strict=True))
-    return 1 < len(pairs) == len(folders) == len(names) <= MAX_CLASSES
+def _list_folder_rows(use: str, by_folder: ClassFolders, folder: ImageFolder) -> Iterator[Row]:
+    """Yield the row of each image, or that of the folder with which the image shares its label."""
+    has_folder_rows = by_folder.levels.endswith("patient")
+    for image, one in by_folder.labels.items():
+        row = {"label": one.label, "scanner": one.scanner, "split": one.split}
+        path = image
+        if use == "dicom":  # the headers name the patients
+            path = dict(list_folders_along_path(image.parent, folder.root))[one.label]
+        elif one.patient:
+            # Plain numbers start anew in each class. Any other name is one person in all classes.
+            scope = one.label if has_folder_rows and one.patient.isdecimal() else ""
+            row["patient"] = "/".join(filter(None, (one.scanner, one.split, scope, one.patient)))
+            if has_folder_rows and use == "images":
+                path = dict(list_folders_along_path(image.parent, folder.root))[one.patient]
+        yield {"file": format_cell(folder.root, path), **row}
 
 
-def _check_table_agrees(manifest: Manifest, by_folder: ClassFolders, folder: ImageFolder) -> None:
-    """Check that a label table and the class folders agree on each image's class.
-
-    Raises:
-        DataError: E335 if the table has the folders' classes, but gives some images another one
-    """
-    labels = by_folder.labels
-    pairs = [(row.label, labels[row.file].label) for row in manifest.rows if row.file in labels]
-    differing = sum(in_table != in_folder for in_table, in_folder in pairs)
-    if differing and {in_table for in_table, _ in pairs} <= by_folder.count_images().keys():
-        raise DataError(
-            codes.AMBIGUOUS_LAYOUT,
-            f"a table and the class folders disagree on {differing} of {len(pairs)} images: which"
-            " is right?",
-            where=str(folder.root),
-            fix="answer by `p2pftl new` with --labels FILE or --folders class, or by data.manifest"
-            " or data.folders",
-        )
+def _make_table_question(problem: str, reader: TableReader) -> DataError:
+    fix = "answer by `p2pftl new` with --labels FILE or --folders class"
+    where = str(reader.folder.root)
+    return DataError(codes.AMBIGUOUS_LAYOUT, f"{problem}: which is right?", where=where, fix=fix)
 
 
-def _check_same_classes(by_folder: ClassFolders, folder: ImageFolder) -> None:
-    """Check that every scanner has a folder for each class, though it may be empty."""
-    present: dict[str, set[str]] = defaultdict(set)
-    for one, image in {one: image for image, one in by_folder.labels.items()}.items():
-        place = dict(list_folders_along_path(image.parent, folder.root))[one.scanner]
-        present[one.scanner] |= {one.label, *map(get_folder_or_zip_name, list_folders(place))}
-    classes = sorted(by_folder.count_images())
-    for scanner, names in sorted(present.items()):
-        for name in classes:
-            if simplify_spelling(name) not in map(simplify_spelling, names):
-                near = difflib.get_close_matches(name, sorted(names), n=1)
-                guess = f" (is it {near[0]} there?)" if near else ""
-                raise DataError(
-                    codes.SCANNER_MISMATCH,
-                    f"scanner folder {scanner} has no class {name}{guess}",
-                    where=str(folder.root),
-                    fix="use the same folder name for all scanners, or add an empty class folder",
-                )
+def _make_regression_question(matched: MatchedTable, values: int) -> DataError:
+    column = matched.sources["label"]
+    problem = f"the column {column} has {values:,} different values: are these classes?"
+    fix = f"answer by `p2pftl new --label-column {column}` with --task classification or regression"
+    return DataError(codes.AMBIGUOUS_LAYOUT, problem, where=f"{matched.table.name}:1", fix=fix)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
@@ -18,15 +17,9 @@ from typing import NamedTuple
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.importing.layouts.image_folder import FolderNames
+from p2pftl.data.path_names import MASK_WORD, SPLIT_WORD, FolderNames, find_matching_word
 from p2pftl.importing.layouts.masks import find_mask_folder, has_few_values
-from p2pftl.importing.layouts.names import (
-    MASK_WORD,
-    SPLIT_WORD,
-    find_matching_word,
-    is_image_folder_name,
-    list_distinctive_words,
-)
+from p2pftl.importing.layouts.names import is_image_folder_name, list_distinctive_words
 
 _IMAGE_WORD = re.compile(r"im(g|age)?s?|ct|scans?|volumes?|frames?|raw|orig(inal)?|png|jpe?g|tiff?")
 _MASK_WORD = re.compile(rf"{MASK_WORD.pattern}|anno?|msk|lbl|manual|ground(truth)?")
@@ -43,23 +36,8 @@ class _Place(NamedTuple):
     words: _Words
 
 
-@dataclass(repr=False)
-class MaskPairs:
-    """The pictures of a folder, and their masks.
-
-    Attributes:
-        masks: for each picture, its mask files with the names of their structures or ""
-        orphans: the masks that have no picture
-        had_choice: whether a mask fitted several pictures, of which one fitted best
-    """
-
-    masks: dict[Path, dict[Path, str]]
-    orphans: list[Path] = field(default_factory=list)
-    had_choice: bool = False
-
-
-def pair_masks(folders: Mapping[Path, FolderNames], where: str) -> MaskPairs:
-    """Tell the pictures from the masks, and pair them.
+def pair_masks(folders: Mapping[Path, FolderNames], where: str) -> dict[Path, dict[Path, str]]:
+    """Map each picture to its masks, and these to the names of their structures or "".
 
     Args:
         folders: the names of the folders above each picture file, from the data folder down
@@ -86,19 +64,16 @@ def pair_masks(folders: Mapping[Path, FolderNames], where: str) -> MaskPairs:
     }
     pictures = {file: names for file, names in folders.items() if file not in marked}
     index = _PictureIndex(pictures)
-    pairs = MaskPairs({file: {} for file in pictures})
+    pairs: dict[Path, dict[Path, str]] = {file: {} for file in pictures}
     for mask in (file for file in folders if file in marked):
         ranks, name = index.find_pictures(mask, folders[mask])
         best = [picture for picture, rank in ranks.items() if rank == max(ranks.values())]
         if len(best) > 1:
             problem = "a mask fits several pictures of the same name"
-            fix = "pair them in a table with the columns image,mask"
+            fix = "pair them in a table with the columns file,mask"
             raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=where, fix=fix)
         if best:
-            pairs.masks[best[0]][mask] = name
-        else:
-            pairs.orphans.append(mask)
-        pairs.had_choice |= len(ranks) > 1
+            pairs[best[0]][mask] = name
     return pairs
 
 

@@ -15,12 +15,8 @@ from PIL import Image
 from p2pftl.data.archives import open_file
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.image_file import FILE_CAP, FORMATS, PIXEL_CAP
-from p2pftl.importing.layouts.names import (
-    MASK_WORD,
-    find_matching_word,
-    is_image_folder_name,
-    list_distinctive_words,
-)
+from p2pftl.data.path_names import MASK_WORD, find_matching_word
+from p2pftl.importing.layouts.names import is_image_folder_name, list_distinctive_words
 
 MAX_MASK_VALUES = 16
 SAMPLED_MASKS = 3
@@ -31,7 +27,6 @@ _MARKED_STEMS = (
 )
 _SUFFIXED_STEM = re.compile(r"(?P<image>.*[\d)])[ _.-]+(?P<mark>[a-z][a-z_-]*?)[ _-]?\d*")
 _IMAGE_MARK = re.compile(r"^(image|img)[ _-]*|[ _.-]*(image|img)$")
-_CERTAIN_MARKS = ("mask", "seg", "segmentation", "gt", "labels")
 _CERTAIN_FOLDER = re.compile(r"(?i).*(masks|segmentations|ground[ _-]?truths?)")
 
 
@@ -75,16 +70,6 @@ def find_masks(folders: Mapping[Path, Sequence[str]], classes: Collection[str]) 
         if are_masks:
             masks.update(files)
     return masks | _find_masks_by_content(plain)
-
-
-def is_named_as_mask(file: Path, folders: Sequence[str], classes: Collection[str]) -> bool:
-    """Return whether a file's own name or folders leave no doubt that it is a mask."""
-    stem = file.stem.lower()
-    match = _MARKED_STEMS[0].fullmatch(stem) or _MARKED_STEMS[1].fullmatch(stem)
-    mark = find_mask_folder(folders, {*map(simplify_spelling, classes)})
-    if match and not mark:
-        mark = match["mark"]
-    return bool(_CERTAIN_FOLDER.fullmatch(mark)) or mark.lower() in _CERTAIN_MARKS
 
 
 def _look_like_masks(files: Iterable[Path], images: Iterable[Path]) -> bool:

@@ -4,32 +4,12 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
-SPLIT_WORD = re.compile(r"(train|test|val)(ing|id|idation)?(set|data)?")
-SITE_WORD = re.compile(r"(site|scanner|hospital|clinic|centre|center)")
-MASK_WORD = re.compile(r"(masks?|seg(s|mentations?)?|labels?|annotations?|gt|truths?)(tr|ts)?")
+from p2pftl.data.path_names import MASK_WORD, SPLIT_WORD, find_matching_word, split_words
+
 _IMAGE_WORD = re.compile(r"im(g|age)s?|pictures|jpe?g|png")
 _FILLER_WORD = re.compile(r"data|set|dataset|input|part|split|all|obj|instances|coco")
-
-
-def split_words(name: str) -> list[str]:
-    """Split a file or folder name into lower-case words, ignoring digits.
-
-    For example, `lungMasks_2` gives "lung" and "masks".
-    """
-    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", " ", name)
-    return re.findall(r"[^\W\d_]+", spaced.lower())
-
-
-def find_matching_word(name: str, pattern: re.Pattern[str]) -> str:
-    """Find the first word of a file or folder name that matches a regular expression.
-
-    Returns:
-        The first group of the match, or "" if no word matches.
-    """
-    matches = filter(None, map(pattern.fullmatch, split_words(name)))
-    return next((match[1] for match in matches), "")
 
 
 def is_image_folder_name(name: str) -> bool:
@@ -61,9 +41,3 @@ def map_names_to_splits(names: Iterable[str], *, compare_names: bool = True) -> 
         if not words or (compare_names and len({*group.values()}) > 1):
             found |= group
     return found
-
-
-def find_split_in_path(names: Sequence[str]) -> str:
-    """Return the split that the last such name of one path denotes, or "" if none does."""
-    splits = map_names_to_splits(names, compare_names=False)
-    return next(filter(None, map(splits.get, reversed(names))), "")

@@ -1,4 +1,4 @@
-"""Pair volume files with their masks, for the table of a starter scenario."""
+"""Pair volume files with their masks by their paths."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.importing.imported_data import Row
-from p2pftl.importing.layouts.names import MASK_WORD
+from p2pftl.data.path_names import MASK_WORD
 
 _IMAGE_WORD = re.compile(
     r"(cts?|imgs?|images?|imaging|scans?|volumes?)(tr|ts)?|ori?g|nii|gz|mh[ad]|nrrd|nhdr"
@@ -20,10 +19,13 @@ _MASK_WORD = re.compile(rf"{MASK_WORD.pattern}|structures")
 _Pairs = dict[Path, list[Path]]
 
 
-def pair_volumes(base: Path, files: Sequence[Path], mask_folder: Path | None) -> list[Row]:
-    """Return the lines `image,mask` for the files in `base`, or [] if no volume has a mask.
+def find_volume_masks(base: Path, files: Sequence[Path]) -> list[Path]:
+    """Return the volume files whose paths below `base` have a word such as "mask"."""
+    return [f for f in files if any(map(_MASK_WORD.fullmatch, _split_path(f.relative_to(base))))]
 
-    A volume without a mask keeps its line, so that the plan counts it too.
+
+def pair_volumes(base: Path, files: Sequence[Path], mask_folder: Path | None) -> _Pairs:
+    """Map each volume to its masks, or return {} if none has a mask. Paths are relative to `base`.
 
     Args:
         mask_folder: the folder of the masks to use, or None to find them by their names
@@ -31,22 +33,17 @@ def pair_volumes(base: Path, files: Sequence[Path], mask_folder: Path | None) ->
     Raises:
         DataError: E335 if several folders hold masks of the same volumes
     """
-    paths = [file.relative_to(base) for file in files]
-    masks = [path for path in paths if any(map(_MASK_WORD.fullmatch, _split_path(path)))]
+    masks = find_volume_masks(base, files)
     marked = {*masks}
     if mask_folder:
-        given = mask_folder.expanduser().resolve()
-        masks = [path for path in paths if (base / path).parent.resolve().is_relative_to(given)]
+        masks = [f for f in files if f.parent.resolve().is_relative_to(mask_folder.resolve())]
         marked.update(masks)
-    images = [path for path in paths if path not in marked]
+    images = [file.relative_to(base) for file in files if file not in marked]
     for rule in (_pair_by_path, _pair_by_folder, _pair_by_name):
-        pairs = rule(images, masks)
+        pairs = rule(images, [mask.relative_to(base) for mask in masks])
         if any(pairs.values()):
-            return [
-                {"image": image.as_posix(), "mask": ";".join(mask.as_posix() for mask in own)}
-                for image, own in pairs.items()
-            ]
-    return []
+            return pairs
+    return {}
 
 
 def _pair_by_path(images: Sequence[Path], masks: Sequence[Path]) -> _Pairs:
@@ -80,7 +77,7 @@ def _pair_by_name(images: Sequence[Path], masks: Sequence[Path]) -> _Pairs:
         return {}
     if any(len(own) > 1 for own in pairs.values()):
         problem = "the volumes have several masks of their name: which ones are to be used?"
-        fix = "name their folder by `p2pftl new --labels FOLDER`, or write a table image,mask"
+        fix = "name their folder by `p2pftl new --labels FOLDER`, or write a table file,mask"
         raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where="data", fix=fix)
     return pairs
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Iterable, Sequence
 
 from p2pftl.data.cells import (
     parse_numbers,
 )
-from p2pftl.data.columns import MAX_LEVELS, read_cell
+from p2pftl.data.column_aliases import is_alias
+from p2pftl.data.columns import MAX_LEVELS
 from p2pftl.data.manifest import is_reserved_column
-from p2pftl.data.tables import Table
+from p2pftl.importing.imported_data import Row
 
 MAX_SUBGROUPS = 8
 # Only these columns are suggested as covariates. Others, such as a radiologist's score, may leak
@@ -18,23 +20,26 @@ MAX_SUBGROUPS = 8
 _CLINICAL = re.compile(r"(^|_)(age|diameter|size|volume|weight|bmi|years)(_|$)")
 
 
-def suggest_columns(table: Table) -> tuple[str, str]:
+def suggest_columns(rows: Sequence[Row], targets: Iterable[str]) -> tuple[str, str]:
     """Return commented-out YAML that suggests `model.covariates` and `evaluate.subgroups`.
 
     The lines contain column names and rounded ranges, but no patient's values.
     """
     ranges = []
     subgroups = list[str]()
-    aliases = {name for names in table.aliases.values() for name in names}
-    for name in table.columns:
-        if name in aliases or is_reserved_column(name) or not re.fullmatch(r"[a-z]\w{2,40}", name):
+    for name in rows[0]:
+        if (
+            name in ("original", *map(str.lower, targets))
+            or is_reserved_column(name)
+            or not re.fullmatch(r"[a-z]\w{2,40}", name)
+        ):
             continue
-        cells = {read_cell(table, line, name) for _, line in table.lines} - {""}
+        cells = {row.get(name, "") for row in rows} - {""}
         numbers = parse_numbers(cells)
         if _CLINICAL.search(name) and len(numbers) == len(cells) > MAX_LEVELS:
             ranges.append(f"{name}: {_suggest_scale(min(numbers), max(numbers))}")
             subgroups.insert(0, name)
-        elif name not in ("site", "scanner") and 1 < len(cells) <= len(table.lines) / 2:
+        elif not (is_alias(name, "site") or name == "scanner") and 1 < len(cells) <= len(rows) / 2:
             subgroups.append(name)
     covariates = ", ".join(ranges) or "COLUMN: {range: [0, 100]}"
     lines = (

@@ -11,9 +11,13 @@ from dataclasses import dataclass, field
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Sample
 from p2pftl.data.split import ByScanner, BySite, group_by_patient
-from p2pftl.data.volumes.cases import MIN_SITE_CASES
+from p2pftl.importing.imported_data import ImportedData
 from p2pftl.topology.graph import CLOUD
 
+MIN_SITE_CASES = 4  # two to train on, one to validate on, and one to test on
+PATIENTS_PER_TWIN = 8
+MIN_TWINS = 2
+MAX_TWINS = 4
 _NAME_LENGTH = 56  # leaves room for a number
 
 
@@ -44,6 +48,31 @@ class SiteTwins:
             return self.kind or "iid"
         twins = {name: own if own[1:] else own[0] for name, own in self.twins.items()}
         return {"use": self.kind, "twins": twins}
+
+
+def list_origins(data: ImportedData) -> list[Sample]:
+    """Return the patient, site, scanner and split of each row."""
+    rows = data.rows
+    # Averaging fewer, larger twins learns boxes faster. The source of masks reads only the site.
+    has_sites = len({row.get("site") for row in rows}) > 1
+    by_scanner = data.use != "volumes" and not (data.boxes and has_sites)
+    return [
+        Sample(
+            "",
+            0,
+            0,
+            row.get("patient") or row.get("original") or row[data.id_column],
+            row.get("scanner", "") if by_scanner else "",
+            row.get("split", ""),
+            site=row.get("site", ""),
+        )
+        for row in rows
+    ]
+
+
+def count_random_twins(patients: int) -> int:
+    """Return the number of twins for patients who have no sites."""
+    return max(MIN_TWINS, min(patients // PATIENTS_PER_TWIN, MAX_TWINS))
 
 
 def choose_twins(samples: Sequence[Sample]) -> SiteTwins:

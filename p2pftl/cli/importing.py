@@ -1,0 +1,197 @@
+"""The commands `new` and `import`, which guess how a data folder is laid out."""
+
+import shutil
+import sys
+import textwrap
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from p2pftl.cli.options import argument, option
+from p2pftl.core.utils.progress import track_activity
+from p2pftl.core.utils.terminal_text import format_count, join_names, print_text
+
+_PANEL = "Say what you mean"
+_TOPIC_WIDTH = 13
+
+Task = Annotated[
+    Literal["classification", "multilabel", "regression", "detection", "segmentation"] | None,
+    option(
+        metavar="NAME",
+        rich_help_panel=_PANEL,
+        help="classification, multilabel, regression, detection or segmentation.",
+    ),
+]
+Labels = Annotated[
+    Path | None,
+    option(
+        metavar="PATH",
+        rich_help_panel=_PANEL,
+        help="The table, COCO file or folder of boxes or masks to use.",
+    ),
+]
+Folders = Annotated[
+    Literal["class", "scanner/class", "class/patient", "scanner/class/patient", "patient/class"]
+    | None,
+    option(
+        metavar="LEVELS",
+        rich_help_panel=_PANEL,
+        help="Meaning of the subfolders: class, scanner/class, class/patient,"
+        " scanner/class/patient or patient/class.",
+    ),
+]
+FileColumn = Annotated[
+    str | None, option(metavar="NAME", rich_help_panel=_PANEL, help="Column that names the files.")
+]
+LabelColumn = Annotated[
+    str | None,
+    option(
+        metavar="NAMES",
+        rich_help_panel=_PANEL,
+        help="Column of the classes, values or masks. Commas separate several labels.",
+    ),
+]
+PatientColumn = Annotated[
+    str | None, option(metavar="NAME", rich_help_panel=_PANEL, help="Column of the patients.")
+]
+SiteColumn = Annotated[
+    str | None, option(metavar="NAME", rich_help_panel=_PANEL, help="Column of the sites.")
+]
+PatientPattern = Annotated[
+    str | None,
+    option(
+        metavar="REGEX",
+        rich_help_panel=_PANEL,
+        help="Finds the patient in each path, such as 'pat\\d+'. '.+' makes each file a patient.",
+    ),
+]
+
+
+@track_activity("examining the data")
+def new(
+    name: Annotated[str, argument(metavar="NAME", help="Name of the scenario; writes NAME.yaml.")],
+    data: Annotated[
+        Path | None,
+        option(
+            metavar="FOLDER",
+            help="Folder of your images, DICOM or NIfTI files. Default: synthetic CT.",
+        ),
+    ] = None,
+    task: Task = None,
+    labels: Labels = None,
+    folders: Folders = None,
+    file_column: FileColumn = None,
+    label_column: LabelColumn = None,
+    patient_column: PatientColumn = None,
+    site_column: SiteColumn = None,
+    patient_pattern: PatientPattern = None,
+    classes: Annotated[
+        str | None,
+        option(
+            metavar="NAMES",
+            rich_help_panel=_PANEL,
+            help="The classes or structures to use, separated by commas, or 'all'.",
+        ),
+    ] = None,
+    previews: Annotated[
+        bool, typer.Option("--previews", help="Also draw a few patients' images with their labels.")
+    ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Overwrite NAME.yaml and its table.")
+    ] = False,
+) -> int:
+    """Write a starter scenario, for synthetic CT or for a folder of your images."""
+    from p2pftl.importing.options import ImportOptions
+    from p2pftl.importing.starter.template import write_starter_scenario
+
+    options = ImportOptions(
+        task,
+        labels,
+        folders,
+        file_column,
+        _split_names(label_column),
+        patient_column,
+        site_column,
+        patient_pattern,
+        _split_names(classes),
+    )
+    starter = write_starter_scenario(name, data, options, previews=previews, force=force)
+    path = starter.path
+    if starter.found:
+        print_text(f"found {starter.found}")
+    _print_details(starter.details)
+    print_fault_list(starter.fault_list)
+    print_text(f"wrote {join_names(filter(None, (path, starter.table, starter.contact_sheet)))}")
+    if starter.table:
+        advice = "" if previews else "; --previews draws some cases with their labels"
+        print_text(f"check {starter.table}, which you can correct{advice}")
+    if starter.todo:
+        print_text(f"to do: {starter.todo}")
+    if starter.install:
+        print_text(f"to do: {starter.install}")
+        print_text(f"       for the pretrained model; or train from scratch, as {path} shows")
+    print_text(f"next: p2pftl plan {path}, then p2pftl run {path}")
+    print_text(f"or:   p2pftl compare {path} --methods {starter.method},fedavg,local,pooled")
+    return 0
+
+
+@track_activity("examining the data")
+def import_files(
+    file: Annotated[Path, argument(metavar="FILE", help="A scenario, or a site's site.yaml.")],
+    task: Task = None,
+    labels: Labels = None,
+    folders: Folders = None,
+    file_column: FileColumn = None,
+    label_column: LabelColumn = None,
+    patient_column: PatientColumn = None,
+    site_column: SiteColumn = None,
+    patient_pattern: PatientPattern = None,
+) -> int:
+    """Add new files to the table of a scenario's cases, or write that table. Your edits stay."""
+    from p2pftl.importing.options import ImportOptions
+    from p2pftl.importing.starter.summary import describe_update
+    from p2pftl.importing.update import import_data
+
+    options = ImportOptions(
+        task,
+        labels,
+        folders,
+        file_column,
+        _split_names(label_column),
+        patient_column,
+        site_column,
+        patient_pattern,
+    )
+    for update in import_data(file, options):
+        print_text(f"added {format_count(len(update.added), 'case')} to {update.case_file}")
+        _print_details(describe_update(update.data, update.added))
+        if update.changed_keys:
+            print_text(f"changed {join_names(update.changed_keys)} in {file}")
+    return 0
+
+
+def print_fault_list(path: Path | None) -> None:
+    """Tell the user where the faulty files are named, if there are any."""
+    if path:
+        print_text(f"the faulty files are named in {path}")
+
+
+def _split_names(text: str | None) -> tuple[str, ...]:
+    return tuple(filter(None, map(str.strip, (text or "").split(","))))
+
+
+def _print_details(lines: Iterable[tuple[str, str]]) -> None:
+    """Print topics and their texts in two columns. Only a terminal gets line breaks."""
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
+    for topic, text in lines:
+        first = f"  {topic}".ljust(_TOPIC_WIDTH)
+        for line in textwrap.wrap(
+            text,
+            width,
+            initial_indent=first,
+            subsequent_indent=" " * _TOPIC_WIDTH,
+            break_on_hyphens=False,
+        ):
+            print_text(line)

@@ -1,0 +1,65 @@
+"""What a user states about a data folder. A statement wins over any guess."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from p2pftl.data.class_folders import FolderLevels
+from p2pftl.data.tables import TABLE_SUFFIXES
+
+Task = Literal["classification", "multilabel", "regression", "detection", "segmentation"]
+
+
+@dataclass(frozen=True)
+class ImportOptions:
+    """The options of `p2pftl new`, or the same facts from a scenario or a trained model.
+
+    Attributes:
+        task: the kind of labels to use, or None for any
+        labels: the table, COCO file or folder of annotation files or masks to use
+        folders: the meaning of the folder levels
+        file_column, patient_column, site_column: the names of these columns in the user's table
+        label_columns: the column of the classes or masks, or the columns of the targets
+        patient_pattern: regular expression that finds the patient in the path of each file
+        classes: the expected class names, which are never taken for masks or splits
+        source: the expected data source, which decides if the folder has several formats
+    """
+
+    task: Task | None = None
+    labels: Path | None = None
+    folders: FolderLevels | None = None
+    file_column: str | None = None
+    label_columns: tuple[str, ...] = ()
+    patient_column: str | None = None
+    site_column: str | None = None
+    patient_pattern: str | None = None
+    classes: tuple[str, ...] = ()
+    source: str | None = None
+
+    @property
+    def table(self) -> Path | None:
+        """The table of labels or masks that the user has named, or None."""
+        return self.labels if self.labels and self.labels.suffix.lower() in TABLE_SUFFIXES else None
+
+    @property
+    def has_targets(self) -> bool:
+        """Whether each case has numeric targets instead of a class."""
+        return self.task in ("multilabel", "regression") or len(self.label_columns) > 1
+
+    @property
+    def columns(self) -> dict[str, str]:
+        """The user's name, in lower case, for each standard column that the user has named."""
+        named = {
+            "file": self.file_column,
+            "patient": self.patient_column,
+            "site": self.site_column,
+        }
+        if self.label_columns and not self.has_targets:
+            named["mask" if self.task == "segmentation" else "label"] = self.label_columns[0]
+        return {standard: name.lower() for standard, name in named.items() if name}
+
+    def allows(self, task: Literal["detection", "segmentation"]) -> bool:
+        """Return whether the folder may be read for a task whose labels are boxes or masks."""
+        return self.task == task or not (self.task or self.folders or self.label_columns)

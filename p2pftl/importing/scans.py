@@ -1,0 +1,165 @@
+"""Import DICOM slices with their classes or boxes, or volumes with their classes or masks."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.data.cache.decode_cache import ListedFile
+from p2pftl.data.dicom.box_table import has_box_columns
+from p2pftl.data.dicom.folder import FolderReader, ListedSlice
+from p2pftl.data.dicom.patient_ids import identify_patients
+from p2pftl.data.dicom.voc_files import read_voc_slice_annotations
+from p2pftl.data.manifest import list_table_paths
+from p2pftl.data.path_names import MASK_WORD, find_matching_word
+from p2pftl.data.tables import Table
+from p2pftl.data.volumes.formats import is_volume_file, read_volume_file
+from p2pftl.data.volumes.nifti import require_volume_readers
+from p2pftl.data.volumes.scales import SHIFTED, guess_intensity_scale
+from p2pftl.importing.imported_data import ImportedData, sample_evenly
+from p2pftl.importing.layouts.class_folders import MAX_CLASSES, ClassFolders, guess_class_folders
+from p2pftl.importing.layouts.label_tables import TableReader
+from p2pftl.importing.layouts.labels import (
+    import_label_tables,
+    import_other_labels,
+    list_label_tables,
+)
+from p2pftl.importing.options import ImportOptions
+from p2pftl.importing.volume_masks import (
+    SAMPLED_CASES,
+    import_dicom_masks,
+    import_volume_pairs,
+    list_scan_folder,
+)
+
+SAMPLED_FILES = 200  # DICOM headers that are read
+_VOC_NAME = re.compile(r"(?i)\d+(\.\d+)+(_\d+)?\.xml")
+
+
+def import_scans(
+    root: Path,
+    files: Sequence[Path],
+    scans: Sequence[Path],
+    tables: Sequence[Table],
+    options: ImportOptions,
+) -> ImportedData:
+    """Look for labels in a table, then for boxes or masks, and finally for class folders.
+
+    Args:
+        scans: the DICOM files or else the volume files among `files`
+
+    Raises:
+        DataError: E301 without a CT slice, E335 for an ambiguous layout; E3xx for unusable labels
+    """
+    is_dicom = not is_volume_file(scans[0])
+    sample = [ListedFile(file, "") for file in sample_evenly(scans, SAMPLED_FILES) if is_dicom]
+    headers = FolderReader("skip", assume_hu=True).read_headers(sample)
+    if is_dicom and not headers:
+        problem = f"the folder contains {len(scans):,} DICOM files, but no readable CT slice"
+        fix = "give a folder of CT series"
+        raise DataError(codes.DATA_NOT_FOUND, problem, where=str(root), fix=fix)
+    finds_boxes = is_dicom and options.allows("detection")
+    box_tables = [Path(one.name) for one in tables if finds_boxes and has_box_columns(one.columns)]
+    tables = [one for one in tables if Path(one.name) not in box_tables]
+    reader = TableReader(list_scan_folder(root, files, scans), tables, options, is_dicom)
+    labelled = [] if options.task in ("detection", "segmentation") else list_label_tables(reader)
+    data = None
+    if not labelled and finds_boxes:
+        data = _import_boxes(root, files, scans, box_tables, options)
+    if not (labelled or data) and options.allows("segmentation"):
+        data = (import_dicom_masks if is_dicom else import_volume_pairs)(root, scans, options)
+    if data:
+        return replace(data, is_dicom=is_dicom)
+    use = "dicom" if is_dicom else "labelled_volumes"
+    by_folder = _find_class_folders(reader, headers)
+    if labelled:
+        data = import_label_tables(reader, use, labelled, by_folder)
+    else:
+        data = import_other_labels(reader, use, by_folder)
+    window = {} if is_dicom or not _holds_offset_values(scans) else {"window": [750, 1500]}
+    left_out = reader.folder.left_out
+    return replace(data, keys={**data.keys, **window}, is_dicom=is_dicom, left_out=left_out)
+
+
+def _holds_offset_values(volumes: Sequence[Path]) -> bool:
+    """Return whether the first readable volume seems to hold HU + 1024."""
+    require_volume_readers()
+    for volume in sample_evenly(volumes, SAMPLED_CASES):
+        with suppress(DataError):
+            return guess_intensity_scale(read_volume_file(volume, "")[0]) == SHIFTED
+    return False
+
+
+def _find_class_folders(reader: TableReader, headers: Sequence[ListedSlice]) -> ClassFolders | None:
+    """Return the reading of the folders as classes, or None.
+
+    DICOM and volume files usually lie in patient folders, so doubtful folders have no labels.
+    """
+    found = guess_class_folders(reader.folder, reader.options.folders, find_patients=False)
+    labels = found.labels
+    sizes = found.count_images()
+    if len(sizes) < 2 or found.question:
+        return None
+    if headers:  # a folder with only one patient is a patient folder, not a class
+        by_class = defaultdict(list)
+        for entry in headers:
+            if entry.file.path in labels:
+                by_class[labels[entry.file.path].label].append(entry.header)
+        patients = {
+            name: identify_patients(own, [""] * len(own))[0] for name, own in by_class.items()
+        }
+        sizes = Counter({name: len({*patients.get(name, ())}) for name in sizes})
+        are_patients = len(sizes) > MAX_CLASSES
+    else:  # patient folders have the same few file names, such as t1.nii.gz
+        pairs = {
+            (one.label, file.name) for file, one in labels.items() if file.parent.name == one.label
+        }
+        names = {name for _, name in pairs}
+        share_names = len(names) < len(pairs) and len(names) <= MAX_CLASSES
+        are_patients = share_names or found.look_like_patient_folders()
+    has_masks = any(find_matching_word(name, MASK_WORD) for name in sizes)
+    is_doubtful = are_patients or has_masks or min(sizes.values()) < 2
+    return None if is_doubtful and not reader.options.folders else found
+
+
+def _import_boxes(
+    root: Path,
+    files: Sequence[Path],
+    slices: Sequence[Path],
+    tables: Sequence[Path],
+    options: ImportOptions,
+) -> ImportedData | None:
+    """Find the only table of boxes, or Pascal VOC files that are named after DICOM UIDs.
+
+    The source `dicom_boxes` reads both without a guess.
+
+    Raises:
+        DataError: E335 if there are several tables, or several files for one slice
+    """
+    if options.labels:
+        tables = [table for table in tables if table == options.labels]
+        files = [] if options.table else list_table_paths(str(options.labels))
+    named = [file for file in files if _VOC_NAME.fullmatch(file.name)]
+    if tables[1:] or (not tables and len({file.name for file in named}) < len(named)):
+        problem = "the folder has several sets of boxes: which one is to be used?"
+        fix = "name its table or folder by `p2pftl new --labels PATH`, or give it to `evaluate`"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(root), fix=fix)
+    for table in tables:
+        is_above = table.is_relative_to(root) and all(
+            f.is_relative_to(table.parent) for f in slices
+        )
+        base = table.parent if is_above else root
+        return ImportedData("dicom_boxes", base, "in a table", keys={"boxes": table}, tables=tables)
+    if not named:
+        return None
+    boxes = Path(os.path.commonpath([file.parent for file in named]))
+    if not read_voc_slice_annotations(str(boxes)):
+        return None
+    return ImportedData("dicom_boxes", root, "in Pascal VOC files", keys={"boxes": boxes})

@@ -1,0 +1,167 @@
+"""Show what `p2pftl new` has understood, and refuse a study that cannot be what the user means."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.terminal_text import format_count, join_names
+from p2pftl.data.cohort import Catalogue, DataSource, Sample, Shard
+from p2pftl.data.sources.boxes import BoxSample
+from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
+from p2pftl.data.sources.profiles import find_classes
+from p2pftl.importing.imported_data import ImportedData, Row
+from p2pftl.importing.starter.sites import SiteTwins
+
+MAX_NAMED_TABLES = 5  # more tables may be one for each patient, whose name they could have
+ALL_CLASSES = "all"
+
+Line = tuple[str, str]
+"""A topic such as "patients", and the text about it."""
+
+
+def format_headline(data: ImportedData, source: DataSource, catalogue: Catalogue) -> str:
+    """Return the number of cases, labels and patients, such as "40 images of 2 classes, ..."."""
+    samples = catalogue.samples
+    count = len(catalogue.classes)
+    if source.has_masks:
+        labels = f"with masks of {format_count(count, 'structure')}"
+    elif source.has_boxes and isinstance(samples[0], BoxSample):
+        boxes = sum(kind > 0 for one in samples if isinstance(one, BoxSample) for kind in one.kinds)
+        labels = f"with {boxes:,} boxes"
+    elif source.has_boxes:
+        labels = "with boxes"
+    elif source.targets:
+        labels = f"with {format_count(count, 'target')}"
+    else:
+        labels = f"of {count} classes"
+    patients = f"of {format_count(len({sample.patient for sample in samples}), 'patient')}"
+    if catalogue.group == "image":
+        patients = "each counted as one patient"
+    noun = "slice" if data.use.startswith("dicom") else "image"
+    if source.has_volumes:
+        noun = "volume"
+    return f"{format_count(len(samples), noun)} {labels}, {patients}"
+
+
+def describe_study(
+    data: ImportedData,
+    source: DataSource,
+    catalogue: Catalogue,
+    sites: SiteTwins,
+    shards: Mapping[str, Shard],
+) -> Iterator[Line]:
+    """Yield the lines about the labels, patients, sites and splits. `shards` may be empty."""
+    samples = catalogue.samples
+    counts = _count_cases(source, catalogue, samples)
+    topic = "structures" if source.has_masks else "classes"
+    yield "labels", data.layout
+    if not catalogue.amounts:
+        yield topic, ", ".join(f"{name} ({count:,})" for name, count in counts.items())
+    origin = _describe_patients(data) or "from the DICOM headers, the folders or the arrays"
+    if catalogue.group == "image":
+        origin = "not named, so scores are too high if a patient has several images"
+        if data.rows:
+            origin += "; name them by --patient-column or --patient-pattern, or in the table"
+        if data.patient_origin:
+            origin += f"; {data.patient_origin}"
+    yield "patients", origin
+    if sites.twins:
+        names = Counter(getattr(sample, sites.kind) or sample.scanner for sample in samples)
+        sizes = (
+            f"{twin} ({sum(names[name] for name in own):,})" for twin, own in sites.twins.items()
+        )
+        origin = data.stated.get(sites.kind, "the folders")
+        yield f"{sites.kind}s", f"{', '.join(sizes)}, from {origin}"
+    else:
+        yield "sites", "not used, so the patients are assigned to the twins at random"
+    parts = Counter(sample.split for sample in samples)
+    if given := [f"{parts[name]:,} {name}" for name in ("train", "val", "test") if parts[name]]:
+        origin = data.stated.get("split", "the names of the folders or files")
+        yield "split", f"{', '.join(given)}, from {origin}"
+    elif shards:
+        yield "split", f"drawn from the seed, with {len(_list_test_samples(shards)):,} test cases"
+
+
+def describe_update(data: ImportedData, added: Sequence[Row]) -> Iterator[Line]:
+    """Yield the lines about the rows that `p2pftl import` has added."""
+    if added:
+        yield "labels", data.layout
+        yield "patients", _describe_patients(data) or "not named in the table"
+    classes = Counter(row["label"] for row in added if row.get("label") and data.label_column)
+    if classes:
+        yield "classes", ", ".join(f"{name} ({count:,})" for name, count in sorted(classes.items()))
+    yield from describe_omissions(data)
+    has_patients = any(row.get("patient") for row in data.rows)
+    for column in filter(None, (data.label_column, has_patients and "patient")):
+        if missing := sum(not row.get(column) for row in added):
+            yield "to do", f"fill the column {column} in {format_count(missing, 'new row')}"
+
+
+def _describe_patients(data: ImportedData) -> str:
+    return f"from {data.stated['patient']}" if "patient" in data.stated else data.patient_origin
+
+
+def describe_omissions(data: ImportedData, notes: Sequence[str] = ()) -> Iterator[Line]:
+    """Yield the lines about what was left out, the unused tables, and the notes.
+
+    Args:
+        notes: the notes of the data source
+    """
+    texts = [*dict.fromkeys([*map(str, data.notes), *notes])]
+    for text in texts:
+        if " left out: " in text:
+            code, _, rest = text.partition(" ")
+            yield "left out", f"{rest.replace(' left out: ', ': ')} ({code})"
+    # Only a table outside the cases' own folders is named, because others may be of one patient.
+    tables = data.unused_tables
+    files = [data.path / row.get("file", "") for row in data.rows]
+    common = [table for table in tables if all(file.is_relative_to(table.parent) for file in files)]
+    names = [table.name for table in common if len(tables) <= MAX_NAMED_TABLES]
+    if others := len(tables) - len(names):
+        names.append(format_count(others, "further table" if names else "table"))
+    if names:
+        yield "not used", f"{', '.join(names)}; see --labels and --label-column"
+    for text in texts:
+        if " left out: " not in text and NO_PATIENTS_NAMED not in text:
+            code, _, rest = text.partition(" ")
+            yield "note", f"{rest} ({code})"
+
+
+def find_untested_classes(
+    source: DataSource, catalogue: Catalogue, shards: Mapping[str, Shard]
+) -> list[str]:
+    """Return the classes or structures that no test case has."""
+    counts = _count_cases(source, catalogue, _list_test_samples(shards))
+    return [] if catalogue.amounts else [name for name, count in counts.items() if not count]
+
+
+def make_untested_error(
+    source: DataSource, catalogue: Catalogue, untested: Sequence[str]
+) -> DataError:
+    """Build the error E335, which asks whether the untested classes or structures are real."""
+    counts = _count_cases(source, catalogue, catalogue.samples)
+    found = join_names(f"{name} ({format_count(counts[name], 'case')})" for name in untested)
+    kind = "structures" if source.has_masks else "classes"
+    problem = f"{len(untested)} of {len(counts)} {kind} never occur in the test set: {found}"
+    others = [name for name in counts if name not in untested]
+    example = ",".join(others[:8]) + (",..." if others[8:] else "")
+    fix = (
+        f"name the right ones, as in --classes '{example}', or keep them by --classes {ALL_CLASSES}"
+    )
+    return DataError(codes.AMBIGUOUS_LAYOUT, problem, where="data", fix=fix)
+
+
+def _list_test_samples(shards: Mapping[str, Shard]) -> list[Sample]:
+    return [*{sample for shard in shards.values() for sample in shard.test}]
+
+
+def _count_cases(
+    source: DataSource, catalogue: Catalogue, samples: Sequence[Sample]
+) -> dict[str, int]:
+    """Count the samples that have each class or structure. Images without a box have none."""
+    counts = Counter(k for sample in samples for k in find_classes(source, catalogue, [sample]))
+    first = int(source.has_boxes)
+    return {name: counts[k] for k, name in enumerate(catalogue.classes) if k >= first}

@@ -1,0 +1,228 @@
+"""Import CT volumes with masks, and find the structures in a sample of the masks."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.data.findings import WarningCollector
+from p2pftl.data.path_names import is_image, list_parent_folder_names
+from p2pftl.data.tables import Table
+from p2pftl.data.volumes.cases import Case, list_nnunet_cases, list_patient_folders
+from p2pftl.data.volumes.dicom_masks import list_structure_names
+from p2pftl.data.volumes.dicom_series import identify_dicom_file
+from p2pftl.data.volumes.formats import get_stem, is_volume_file, name_mask_file, read_label_maps
+from p2pftl.data.volumes.volume_finder import IMAGE_NAME, VOLUME_FILE, VolumeFinder
+from p2pftl.importing.imported_data import ImportedData, format_cell, sample_evenly
+from p2pftl.importing.layouts.image_folder import MASK, ImageFolder
+from p2pftl.importing.layouts.label_tables import TableReader
+from p2pftl.importing.layouts.volume_pairs import find_volume_masks, pair_volumes
+from p2pftl.importing.options import ImportOptions
+from p2pftl.importing.picture_masks import choose_picture_window, list_imported_cases
+
+SAMPLED_CASES = 8  # cases whose masks are read
+SEARCHED_FILES = 600  # DICOM files among which a mask is looked for, to cover one whole patient
+_OUTLINE = re.compile(r"(?i)body|external|skin|couch.*")  # would cover the organs inside
+
+
+def list_scan_folder(root: Path, files: Sequence[Path], scans: Sequence[Path]) -> ImageFolder:
+    """List DICOM and volume files like pictures, and set aside those that are named as masks."""
+    volumes = [*filter(is_volume_file, scans)]
+    masks = dict.fromkeys(find_volume_masks(_find_common_folder(root, scans), volumes), MASK)
+    images = [scan for scan in scans if scan not in masks]
+    return ImageFolder(root, files, list_parent_folder_names(root, images), masks)
+
+
+def import_nnunet(root: Path, folder: Path) -> ImportedData:
+    """Import the nnU-Net or Decathlon data set in `folder`, which lies in the data folder `root`.
+
+    Raises:
+        DataError: E301, E334
+    """
+    listing = list_nnunet_cases(str(folder), folder)
+    channel = {} if listing.channel is None else {"channel": str(listing.channel)}
+    rows = [
+        {
+            "file": format_cell(root, case.image),
+            "mask": format_cell(root, case.mask) if case.mask.exists() else "",
+            "split": case.split,
+            **channel,
+        }
+        for case in listing.cases
+    ]
+    structures = {name: "|".join(map(str, values)) for name, values in listing.labels.items()}
+    keys: dict[str, object] = {"structures": structures, "complete": [*structures]}
+    notes = listing.findings
+    if is_image(listing.cases[0].mask):
+        keys = {"pictures": True, **keys, **choose_picture_window(listing.cases)}
+        notes = tuple(note for note in notes if note.code != codes.NOT_HOUNSFIELD)
+    return ImportedData("volumes", root, "in nnU-Net's layout", rows, keys, notes=notes)
+
+
+def import_volume_masks(
+    root: Path,
+    files: Sequence[Path],
+    scans: Sequence[Path],
+    tables: Sequence[Table],
+    options: ImportOptions,
+) -> ImportedData | None:
+    """Import the scans that a table pairs with masks, or volume files in a folder per patient.
+
+    Both layouts may mix DICOM and volume files. The result is None for any other layout.
+
+    Raises:
+        DataError: E335 for an unclear table; E3xx if no sampled mask is readable
+    """
+    reader = TableReader(list_scan_folder(root, files, scans), tables, options)
+    if paired := [one for one in reader.candidates if "mask" in one.sources]:
+        data = reader.import_tables("volumes", paired)
+        if any(is_image(Path(row["file"])) for row in data.rows):
+            return None
+        return _add_structures(replace(data, layout=data.layout.replace("labelled", "named")))
+    if options.labels or not any(map(is_volume_file, scans)):
+        return None
+    return _import_patient_folders(root, scans)
+
+
+def import_dicom_masks(
+    root: Path, files: Sequence[Path], options: ImportOptions
+) -> ImportedData | None:
+    """Import DICOM series beside RTSTRUCT or SEG files, or return None without such files.
+
+    Unless each patient has a folder, the rows have empty masks for the user to fill.
+    """
+    searched = {*files[:SEARCHED_FILES], *sample_evenly(files, SEARCHED_FILES)}
+    masks = {file for file in searched if identify_dicom_file(file).name in ("RTSTRUCT", "SEG")}
+    if options.labels or not masks:
+        return None
+    series = {file.parent: None for file in files if file not in masks}
+    rows = [{"file": format_cell(root, folder), "mask": ""} for folder in series]
+    unpaired = ImportedData("volumes", root, "that could not be paired", rows)
+    return _import_patient_folders(root, files) or unpaired
+
+
+def import_volume_pairs(
+    root: Path, files: Sequence[Path], options: ImportOptions
+) -> ImportedData | None:
+    """Import volume files whose masks have their names, or return None without any.
+
+    Raises:
+        DataError: E335 if several folders hold masks of the same volumes
+    """
+    if options.table:
+        return None
+    base = _find_common_folder(root, files)
+    rows = [
+        {
+            "file": format_cell(root, base / image),
+            "mask": format_cell(root, *map(base.joinpath, own)),
+        }
+        for image, own in pair_volumes(base, files, options.labels).items()
+    ]
+    if not rows:
+        return None
+    return _add_structures(ImportedData("volumes", root, "paired by their names", rows))
+
+
+def _import_patient_folders(root: Path, scans: Sequence[Path]) -> ImportedData | None:
+    """Import one subfolder per patient with a volume and masks, or return None without them."""
+    base = _find_common_folder(root, scans)
+    folders = list_patient_folders(base, [scan for scan in scans if scan.is_relative_to(base)])
+    cases = [Case("", folder, folder, "") for folder in folders[:SAMPLED_CASES]]
+    if sum(map(_has_volume_and_masks, cases)) < 2:  # some may lack masks
+        return None
+    rows = [dict.fromkeys(("file", "mask"), format_cell(root, folder)) for folder in folders]
+    is_dicom = not all(map(is_volume_file, scans))
+    data = ImportedData("volumes", root, "in a folder per patient", rows, is_dicom=is_dicom)
+    return _add_structures(data)
+
+
+def _add_structures(data: ImportedData) -> ImportedData:
+    """Add the structures that a sample of the masks has."""
+    sampled = sample_evenly(list_imported_cases(data), SAMPLED_CASES)
+    contoured = _list_structures_of_readable_cases(sampled)
+    counts = Counter(name for own in contoured for name in own)
+    # Skip names that occur in only one case, because they could be a patient's name.
+    names = sorted(name for name, count in counts.items() if count > 1 or name.isdigit())
+    names.sort(key=lambda name: int(name) if name.isdigit() else 0)
+    structures = {f"label {n}" if n.isdigit() else n: make_pattern(n) for n in names}
+    keys: dict[str, object] = {"structures": structures}
+    if len(names) == 1 or not all(own & set(names) for own in contoured):
+        keys["complete"] = list(structures)
+    return replace(data, keys=keys)
+
+
+def make_pattern(name: str) -> str:
+    """Return the regular expression that matches a structure's name or number in the masks."""
+    return name if name.isdigit() else f"(?i){re.escape(name)}"
+
+
+def _has_volume_and_masks(case: Case) -> bool:
+    with suppress(DataError):
+        kinds = VolumeFinder().identify_files(case.image, case.where)
+        has_series = any(kind.name == "CT" for kind in kinds.values())
+        volumes = [p for p, k in kinds.items() if k.name == VOLUME_FILE and _is_volume_name(p)]
+        return (len(volumes) == 1 or has_series) and bool(_select_masks(case))
+    return False
+
+
+def _is_volume_name(file: Path) -> bool:
+    return bool(IMAGE_NAME.fullmatch(get_stem(file)))
+
+
+def _select_masks(case: Case) -> dict[Path, str]:
+    """Map each mask file of a case to its format: "volume file", "RTSTRUCT" or "SEG"."""
+    return {
+        file: kind.name
+        for place in case.masks
+        for file, kind in VolumeFinder().identify_files(place, case.where).items()
+        if kind.name in (VOLUME_FILE, "RTSTRUCT", "SEG")
+        and not (kind.name == VOLUME_FILE and case.mask == case.image and _is_volume_name(file))
+    }
+
+
+def _list_structures_of_readable_cases(cases: Sequence[Case]) -> list[set[str]]:
+    """Return the structure names of each case, except those with missing or damaged masks.
+
+    Raises:
+        DataError: the faults of the masks, if no case is readable
+    """
+    notes = WarningCollector("refuse")
+    contoured = []
+    for case in cases:
+        with notes.skip_on_error("cases"):
+            if masks := _select_masks(case):
+                contoured.append(_list_structures(case, masks))
+    if not contoured:
+        notes.raise_collected_errors()
+    return contoured
+
+
+def _list_structures(case: Case, masks: Mapping[Path, str]) -> set[str]:
+    """Return the structure names in a case's masks, or the label numbers if unnamed."""
+    names: set[str] = set()
+    for file, kind in masks.items():
+        if kind != VOLUME_FILE:
+            names.update(name.lower() for name in list_structure_names(file, case.where))
+        elif len(masks) == 1 or file.name.lower().endswith(".seg.nrrd"):
+            for layer in read_label_maps(file, case.where):
+                if layer.names or len(masks) == 1:
+                    names.update(layer.names.get(n, str(n)).lower() for n in layer.values if n > 0)
+                else:
+                    names.add(name_mask_file(file).lower())
+        else:
+            names.add(name_mask_file(file).lower())
+    return {name for name in names if not _OUTLINE.fullmatch(name)}
+
+
+def _find_common_folder(root: Path, files: Sequence[Path]) -> Path:
+    """Return the deepest folder that holds all `files`."""
+    common = Path(os.path.commonpath(list({file.parent for file in files})))
+    return common if common.is_relative_to(root) else root
