@@ -27,6 +27,7 @@ _COLOUR_SMEAR = 48  # JPEG stores colours more coarsely; those of Pascal VOC dif
 _PLATEAU = 5  # pixels; a region of this width is more than the blurred edge of another
 _MIN_EDGE_VALUES = 3
 _ASPECT_TOLERANCE = 0.02
+_GREY_RAMPS = ({*range(0, 2**24, 0x010101)}, {*range(0, 2**24, 0x111111)})  # 8 and 4 bits
 _LABEL = re.compile(r"#[0-9a-f]{6}|-?[0-9]{1,9}")
 
 
@@ -83,6 +84,9 @@ def read_picture_mask(
         pixels, palette, is_lossy = read_image(path, where, read)
     known = np.array([0, *map(parse_label, declared)])
     levels = unpack_colours(known) if in_colour else known[:, None]
+    if _is_grey_picture(pixels, palette, known):
+        pixels = unpack_colours(np.take(palette, pixels[..., 0], mode="clip"))
+        palette = []
     pixels = _choose_channels(pixels, in_colour)
     is_smeared = bool(pixels.any()) and (is_lossy or (not palette and _is_blurred(pixels, known)))
     if is_smeared:
@@ -138,8 +142,24 @@ def _pack(pixels: Array) -> Array:
     return pixels[..., 0] if pixels.shape[-1] == 1 else pixels @ np.array([2**16, 2**8, 1])
 
 
+def _is_grey_picture(indices: Array, palette: list[int], known: Array) -> bool:
+    """Return whether a palette only stores grey values, so that its indices are no labels.
+
+    That holds for a full ramp of greys in any order, and for any greys that show a blurred mask.
+    """
+    if not palette:
+        return False
+    shown = unpack_colours(np.take(palette, indices[..., 0], mode="clip"))
+    if has_colours(shown):
+        return False
+    return {*palette} in _GREY_RAMPS or _is_blurred(shown[..., :1], known)
+
+
 def _is_blurred(pixels: Array, known: Array) -> bool:
-    """Return whether most values of a mask fill no 2 x 2 pixels, as on interpolated edges."""
+    """Return whether most values of a mask fill no 2 x 2 pixels, as on interpolated edges.
+
+    The best JPEG quality leaves too few such values, but scatters nearly white pixels.
+    """
     if pixels.dtype != np.uint8 or pixels.max() < 2 * _SMEAR:
         return False
     labels = _pack(pixels)
@@ -147,7 +167,9 @@ def _is_blurred(pixels: Array, known: Array) -> bool:
     others = labels[:, :-1, 1:], labels[:, 1:, :-1], labels[:, :-1, :-1]
     solid = np.unique(corner[np.all([corner == other for other in others], axis=0)])
     thin = np.setdiff1d(labels, [*solid, *known])
-    return len(thin) >= max(_MIN_EDGE_VALUES, len(solid))
+    is_binary = not ((labels > _SMEAR) & (np.abs(255.0 - labels) > _SMEAR)).any()
+    has_ripples = is_binary and ((thin > _SMEAR) & (thin < 255)).any()
+    return bool(has_ripples) or len(thin) >= max(_MIN_EDGE_VALUES, len(solid))
 
 
 def _sharpen(pixels: Array, known: Array, where: str) -> Array:

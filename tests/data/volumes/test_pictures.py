@@ -1,5 +1,6 @@
 """Pictures with masks, from `p2pftl new` to the cohort."""
 
+import io
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -97,6 +98,45 @@ def test_each_encoding_gives_the_drawn_labels(
     )
     assert len(cohort.structures) == 2
     assert np.mean(np.concatenate(cohort.masks) != MASKS) <= errors
+
+
+def store_greys(grey: Any, greys: Any) -> Image.Image:
+    """Store a grey picture as indices of the nearest of `greys`."""
+    indices = np.abs(grey[..., None].astype(int) - greys).argmin(2).astype(np.uint8)
+    return with_palette(indices, np.repeat(greys, 3).astype(np.uint8))
+
+
+@pytest.mark.parametrize("quality", [75, 95, 100])
+@pytest.mark.parametrize(
+    ("suffix", "encode"),
+    [
+        ("tif", lambda grey: store_greys(grey, np.arange(256))),
+        ("bmp", lambda grey: store_greys(grey, np.random.default_rng(0).permutation(256))),
+        ("png", lambda grey: store_greys(grey, np.unique(grey)[::-1])),
+        ("png", lambda grey: store_greys(grey, np.arange(0, 256, 17))),
+        ("png", lambda grey: Image.fromarray(grey).convert("RGBA")),
+        ("bmp", lambda grey: Image.fromarray(grey).convert("RGB")),
+        ("tif", Image.fromarray),
+    ],
+)
+def test_binary_mask_that_was_a_jpeg_file_has_one_label(
+    tmp_path: Path, suffix: str, encode: Any, quality: int
+) -> None:
+    rows, columns = np.ogrid[:64, :64]
+    spot = np.hypot(rows - 30, columns - 25) < 13
+    lossy = io.BytesIO()
+    Image.fromarray(np.uint8(255) * spot).save(lossy, "JPEG", quality=quality)
+    save(tmp_path / f"mask.{suffix}", encode(np.asarray(Image.open(lossy))))
+    mask = read_picture_mask(tmp_path / f"mask.{suffix}", None, "")
+    np.testing.assert_array_equal(mask.labels[0], 255 * spot)
+
+
+@pytest.mark.parametrize("greys", [(0, 128, 255), (255, 100, 0), range(256)])
+def test_label_map_with_a_grey_palette_keeps_its_indices(tmp_path: Path, greys: Any) -> None:
+    save(tmp_path / "mask.png", with_palette(MASKS[0], np.repeat(greys, 3).astype(np.uint8)))
+    mask = read_picture_mask(tmp_path / "mask.png", None, "")
+    np.testing.assert_array_equal(mask.labels[0], MASKS[0])
+    assert not mask.is_smeared
 
 
 def test_zip_file_and_table_give_the_same_masks(tmp_path: Path) -> None:
