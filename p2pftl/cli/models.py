@@ -1,6 +1,9 @@
 """Define the `predict`, `evaluate`, `what-if` and `export` commands."""
 
+import csv
+import os
 from enum import StrEnum
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -84,14 +87,18 @@ def predict(
     page = create_page(trained) if explain else None
     page_file = out.with_name(f"{out.stem}-cases.html")
     _check_are_free([out, masks, page_file] if page else [out, masks], force)
+    _check_inputs_are_kept([*files, table] if table else files, out, masks)
     try:
+        has_masks = out.is_file() and masks.exists()
+        earlier = out.read_text("utf-8", "surrogateescape") if has_masks else ""
         out.parent.mkdir(parents=True, exist_ok=True)
         predictions = predict_files(
             trained, files, masks, by and by.value, with_examples=explain, table=table
         )
         content = predictions.format_csv().encode(errors="surrogateescape")
         write_atomically(out, content, mode=0o600)
-        delete_earlier_masks(masks, predictions.mask_files)
+        cells = chain.from_iterable(csv.reader(earlier.splitlines()))
+        delete_earlier_masks(masks, cells, predictions.mask_files)
     except OSError as error:
         raise make_write_error(out, error) from None
     print_text(f"model {model} ({trained.describe_self_check(trained.self_check_difference)})")
@@ -257,6 +264,20 @@ def _check_are_free(outputs: list[Path], force: bool) -> None:
         raise UsageError(
             codes.OUTPUT_EXISTS, "the output path already exists", where=str(taken[0]), fix=fix
         )
+
+
+def _check_inputs_are_kept(inputs: list[Path], out: Path, masks: Path) -> None:
+    """Raise E601 if an input is the table, or is in the folder of the masks, even by a link."""
+    from p2pftl.data.archives import list_files_and_zip_members
+
+    folders = [path for path in inputs if path.is_dir() and masks.exists()]
+    for file in chain(inputs, *map(list_files_and_zip_members, folders)):
+        resolved = Path(os.path.realpath(file))
+        is_table = file in inputs and resolved == out.resolve()
+        if is_table or resolved.is_relative_to(masks.resolve()):
+            problem = "the results could overwrite an input"
+            fix = "choose an --out outside the folders of the inputs"
+            raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(out), fix=fix)
 
 
 @track_activity("exporting the model")

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import gzip
 import io
-import re
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import chain, count
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -21,6 +24,7 @@ from pydicom.valuerep import DS
 from p2pftl import __version__
 from p2pftl.core import codes
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.data.archives import is_folder
 from p2pftl.data.dicom.derived_object import (
     COMMENT,
     MANUFACTURER,
@@ -73,6 +77,45 @@ _RESAMPLED = SkipReason(
 )
 
 
+@dataclass
+class MaskNames:
+    """Names each mask after its input, with the same subfolders.
+
+    Attributes:
+        folder: the folder of the masks
+        inputs: the files and folders that the user gave
+        structures: the structures that get a file of their own
+    """
+
+    folder: Path
+    inputs: Sequence[Path]
+    structures: Sequence[str]
+    _taken: set[str] = field(default_factory=set, init=False)
+
+    @cached_property
+    def _root(self) -> str:
+        folders = (path if is_folder(path) else path.parent for path in self.inputs)
+        return os.path.commonpath([*map(os.path.abspath, folders)])
+
+    def choose_stem(self, volume: VolumeFiles) -> Path:
+        """Return an unused path without a suffix. A DICOM series is named after its folder.
+
+        Inputs that would share a name, such as a.png and a.jpg, get "a" and "a-2".
+        """
+        source = Path(os.path.abspath(volume.file or volume.paths[0].parent))
+        is_below_root = Path(self._root) in source.parents
+        name = os.path.relpath(source, self._root) if is_below_root else source.name
+        if volume.file:
+            name = name[: len(name) - len(get_suffix(source))]
+        for stem in chain([name], (f"{name}-{number}" for number in count(2))):
+            files = stem, *(_name_structure_file(stem, one) for one in self.structures)
+            keys = {file.casefold() for file in files}  # some file systems ignore the case
+            if self._taken.isdisjoint(keys):
+                break
+        self._taken |= keys
+        return self.folder / stem
+
+
 def write_masks(
     mask: Array,
     geometry: Geometry,
@@ -98,12 +141,12 @@ def write_masks(
     style = style or {}
     reasons = []
     suffix = _choose_suffix(volume, style, len(mask))
-    paths = {"mask": stem.with_suffix(suffix)}
+    paths = {"mask": stem.with_name(stem.name + suffix)}
     values = list_label_values(style, [*structures], is_picture=volume.is_picture)
     contents = _encode(_relabel(mask, values), geometry, volume, style, paths["mask"])
     if style.get("separate") and len(structures) > 1:
         for name, labels in structures.items():
-            path = stem.with_name(f"{stem.name}_{quote(name, safe=' ')}{suffix}")
+            path = stem.with_name(_name_structure_file(stem.name, name) + suffix)
             values = list_label_values(style, [name], is_picture=volume.is_picture)
             own = _relabel(np.isin(mask, labels).view(np.uint8), values)
             contents |= _encode(own, geometry, volume, style, path)
@@ -111,7 +154,7 @@ def write_masks(
     if volume.slices:
         identity = DerivedObjectIdentity()
         if segmentation := encode_segmentation(mask, geometry, volume, structures, identity):
-            paths["dicom_seg"] = stem.with_suffix(".dcm")
+            paths["dicom_seg"] = stem.with_name(f"{stem.name}.dcm")
             contents[paths["dicom_seg"].name] = segmentation
         else:
             reasons.append(_NO_SEG)
@@ -157,14 +200,22 @@ def write_mask_arrays(
     write_atomically(path, content.getvalue(), mode=0o600)
 
 
-def delete_earlier_masks(folder: Path, written: Sequence[Path]) -> None:
-    """Delete the masks of an earlier prediction, which could be mistaken for these patients'."""
-    for file in {*folder.glob("*")}.difference(written):
-        suffix = get_suffix(file)
-        is_numbered = re.fullmatch(r"\d{4,}(_.+)?", file.name.removesuffix(suffix))
-        if is_numbered and suffix in (*SUFFIXES, ".dcm", ".npz"):
+def delete_earlier_masks(folder: Path, earlier: Iterable[str], written: Sequence[Path]) -> None:
+    """Delete the masks of an earlier prediction, which could be mistaken for new ones.
+
+    Args:
+        earlier: the cells of the earlier table. Only those that name a file in `folder` count.
+    """
+    marker = f"{os.sep}{folder.name}{os.sep}"  # the table may be from another working folder
+    names = {f"{os.sep}{cell}".partition(marker)[2] for cell in earlier}
+    for file in {*folder.rglob("*")}.difference(written):
+        if str(file.relative_to(folder)) in names:
             for part in (*list_detached_files(file), file):
                 part.unlink(missing_ok=True)
+
+
+def _name_structure_file(stem: str, structure: str) -> str:
+    return f"{stem}_{quote(structure, safe=' ')}"
 
 
 def _choose_suffix(volume: VolumeFiles, style: MaskStyle, pages: int) -> str:

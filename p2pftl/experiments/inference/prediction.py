@@ -18,6 +18,7 @@ import numpy.typing as npt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
+from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.core.utils.progress import track_activity, track_items
 from p2pftl.data.archives import find_archive, is_folder, list_files_and_zip_members
 from p2pftl.data.boxes import Boxes
@@ -45,8 +46,9 @@ from p2pftl.data.volumes.grid import (
     resample_image,
     restore_labels,
 )
-from p2pftl.data.volumes.mask_writer import Structures, write_mask_arrays, write_masks
+from p2pftl.data.volumes.mask_writer import MaskNames, Structures, write_mask_arrays, write_masks
 from p2pftl.data.volumes.nifti import require_volume_readers
+from p2pftl.data.volumes.pictures import ArrayRow
 from p2pftl.data.volumes.scales import HU
 from p2pftl.data.volumes.volume_finder import VOLUME_FILE, VolumeFinder
 from p2pftl.data.volumes.volume_reader import (
@@ -233,6 +235,7 @@ def predict_files(
     Args:
         paths: files, folders or zip files with DICOM, PNG/JPEG or NIfTI data, whichever the model
             was trained on
+        masks: folder for the masks of a segmentation, which are named after their inputs
         by: unit of each row: "image", "folder", or for DICOM "series", "study" or "patient"; by
             default the unit that was labelled in training
         table: the covariates of the images, if the model has any
@@ -251,8 +254,10 @@ def predict_files(
         result.notes += covariates.notes
     with torch.no_grad():
         if "masks" in model.task.data_kinds:
+            is_separate = model.card["input"].get("masks", {}).get("separate")
+            names = MaskNames(masks, paths, model.data.classes if is_separate else ())
             for path in paths:
-                _write_masks(model, path, masks, result)
+                _write_masks(model, path, names, result)
         else:
             for origins, cohort in read_input_batches(paths, images, by, result.notes):
                 inputs = prepare_input(model, cohort)
@@ -700,7 +705,7 @@ def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterat
         yield SegmentedVolume(volume, restore_labels(prediction, grid, geometry), geometry, flag)
 
 
-def _write_masks(model: TrainedModel, path: Path, masks: Path, result: Predictions) -> None:
+def _write_masks(model: TrainedModel, path: Path, names: MaskNames, result: Predictions) -> None:
     """Segment each volume, write its mask, and add a row with the sizes of the structures."""
     structures = list_structures(model)
     style = model.card["input"].get("masks", {})
@@ -708,15 +713,16 @@ def _write_masks(model: TrainedModel, path: Path, masks: Path, result: Predictio
     reasons = []
     segmented = segment_volumes(model, path, result.notes)
     for file, group in groupby(segmented, key=lambda one: one.volume.paths[0]):
-        # The pictures of an .npz file share one file of masks.
-        archive = masks / f"{len(result.rows) + 1:04d}.npz"
-        rows = {}
+        rows: dict[ArrayRow, Array] = {}
         for one in group:
+            if not rows:  # the pictures of an .npz file share one file of masks
+                stem = names.choose_stem(one.volume)
+                archive = Path(f"{stem}.npz")
+                make_private_folder(names.folder)  # as a parent, it would be public
             if one.volume.row:
                 rows[one.volume.row] = one.mask
                 files = {"mask": str(archive)}
             else:
-                stem = masks / f"{len(result.rows) + 1:04d}"
                 files, changes = write_masks(
                     one.mask, one.geometry, one.volume, structures, stem, style
                 )

@@ -74,13 +74,13 @@ def test_perfect_prediction_equals_the_mask_volume(tmp_path: Path, image: str, m
         write_volume(tmp_path / f"data/p{k}/ct.{image}", hu)
         write_volume(tmp_path / f"data/p{k}/mask.{mask}", np.array([0, 420, 5], np.int16)[labels])
     written = Path(write_perfect_prediction(tmp_path / "data")["mask"])
-    delete_earlier_masks(written.parent, [written])
+    delete_earlier_masks(written.parent, [str(written)], [written])
     assert written.name == f"0001.{mask}"
     found = read_volume_file(written, "")
     given = read_volume_file(tmp_path / f"data/p0/mask.{mask}", "")
     np.testing.assert_array_equal(found[0], given[0])
     np.testing.assert_allclose(found[1], given[1], atol=1e-4)
-    delete_earlier_masks(written.parent, [])
+    delete_earlier_masks(written.parent, [str(written)], [])
     assert not [*written.parent.iterdir()]
 
 

@@ -12,7 +12,7 @@ import pytest
 import SimpleITK
 from pydicom import dcmread
 
-from p2pftl.data.volumes.mask_writer import write_masks
+from p2pftl.data.volumes.mask_writer import MaskNames, write_masks
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
 from tests.support.data.ct_volume import SECRET
 from tests.support.data.drawn_case import write_slices
@@ -52,7 +52,7 @@ def test_written_dicom_seg_includes_nested_lesion_in_organ_segment(tmp_path: Pat
     files, mask = find_volume(tmp_path / "series"), np.zeros((2, 16, 16), np.uint8)
     mask[:, 2:8, 2:8], mask[0, 3:5, 3:5] = 1, 2
     structures, geometry = {"organ": [1, 2], "lesion": [2]}, read_volume(files)[1].geometry
-    written, reasons = write_masks(mask, geometry, files, structures, tmp_path / "masks" / "1")
+    written, reasons = write_masks(mask, geometry, files, structures, tmp_path / "masks" / "1.2")
     voxels = highdicom.seg.segread(written["dicom_seg"]).get_volume().array
     assert voxels.sum((0, 1, 2)).tolist() == [72, 4]
     assert [reason.code for reason in reasons] == ["E349"]
@@ -124,3 +124,18 @@ def test_written_seg_and_nifti_masks_align_with_source_dicom_series(
         places = volume.map_indices_to_reference(np.argwhere(volume.array))
         assert len(places) == len(points)
         np.testing.assert_allclose(places.mean(0), points.mean(0), atol=1e-3)
+
+
+def test_masks_keep_the_names_of_their_inputs_and_never_collide(tmp_path: Path) -> None:
+    stems = {
+        "case_001.nii.gz": "case_001",
+        "1.2.3.MHA": "1.2.3",
+        "a/ct.nrrd": "a/ct",
+        "b/ct.nrrd": "b/ct",
+        "x.png": "x",
+        "X.jpg": "X-2",
+        "x_liver.png": "x_liver-2",
+    }
+    names = MaskNames(tmp_path / "masks", [tmp_path / name for name in stems], ["liver"])
+    for name, stem in stems.items():
+        assert names.choose_stem(VolumeFiles("", tmp_path / name)) == tmp_path / "masks" / stem

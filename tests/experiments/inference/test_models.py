@@ -157,6 +157,7 @@ def test_predicted_masks_align_with_nifti_and_dicom_input(tmp_path: Path) -> Non
     table = run.twin("ct-01").predict(
         tmp_path / "new.nii.gz", tmp_path / "series", masks=tmp_path / "m"
     )
+    assert [Path(path).name for path in table["mask"]] == ["new.nii.gz", "series.nii.gz"]
     first, second, truth = map(nibabel.load, (*table["mask"], tmp_path / "truth.nii.gz"))
     np.testing.assert_allclose(first.affine, truth.affine)
     assert (first.get_fdata() != truth.get_fdata()).sum() < 0.1 * truth.get_fdata().sum()
@@ -268,10 +269,26 @@ def test_predict_command_writes_csv_and_overwrites_only_with_force(
     assert table.read_text().startswith("file,prediction,p(clear),p(lesion)\n")
     assert CliRunner().invoke(app, arguments).exit_code == 2
     (masks := tmp_path / "answers-masks").mkdir()
-    for name in ("0001.dcm", "0002.nii.gz", "mine.dcm"):
+    for name in ("a.dcm", "a.nii.gz", "mine.dcm"):
         (masks / name).touch()
+    table.write_text(f"mask,dicom_seg\n{masks}/a.nii.gz,answers-masks/a.dcm\n")
     assert CliRunner().invoke(app, [*arguments, "--force"]).exit_code == 0
     assert [file.name for file in masks.iterdir()] == ["mine.dcm"]
+
+
+@pytest.mark.parametrize("given", ["out-masks/a.png", "out-masks", ".", "links", "out.csv"])
+def test_predict_command_refuses_to_overwrite_an_input(
+    run: p2pftl.Run, pictures: Path, tmp_path: Path, given: str
+) -> None:
+    for folder in ("out-masks", "links"):
+        (tmp_path / folder).mkdir()
+    for name in ("out-masks/a.png", "out.csv"):
+        shutil.copy(min(pictures.rglob("*.png")), tmp_path / name)
+    (tmp_path / "links/a.png").symlink_to(tmp_path / "out-masks/a.png")
+    arguments = [run.path / "models/ct-01.safetensors", tmp_path / given, "--force", "--out"]
+    result = CliRunner().invoke(app, ["predict", *map(str, arguments), str(tmp_path / "out.csv")])
+    assert result.exit_code == 2
+    assert "E601" in result.output
 
 
 @pytest.mark.slow

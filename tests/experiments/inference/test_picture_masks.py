@@ -31,6 +31,9 @@ def test_pictures_and_arrays_get_the_same_masks_with_the_training_labels(tmp_pat
     np.savez(tmp_path / "new.npz", test_images=[0 * pixels[0], *pixels])
     table = p2pftl.load_model(file).predict(data, tmp_path / "new.npz", masks=tmp_path / "masks")
     masks = np.stack([np.asarray(Image.open(path)) for path in table["mask"][:COUNT]])
+    names = [*(f"data/images/{k}.png" for k in range(COUNT)), *["new.npz"] * COUNT]
+    assert [*table["mask"]] == [str(tmp_path / "masks" / name) for name in names]
+    assert (tmp_path / "masks").stat().st_mode & 0o777 == 0o700
     assert np.mean(masks == values[truth]) > 0.85
     assert table["dim pixels"][0] == np.sum(masks[0] == 9)
     with np.load(table["mask"][COUNT]) as archive:
