@@ -107,7 +107,7 @@ def read_recorded_options(path: Path) -> tuple[Path, ImportOptions]:
         DataError: E334 if its record is damaged
     """
     record = read_import_record(path)
-    stated = {
+    stated: dict[str, Any] = {
         key: tuple(one) if isinstance(one, list) else one for key, one in record["options"].items()
     }
     if not stated.keys() <= asdict(ImportOptions()).keys():
@@ -146,12 +146,12 @@ def _repeat_edits(
     for row in rows:
         cells = {**row, **emptied}
         for column, cell in row.items():
-            if cell and len(values := replacements.get((column, cell), ())) == 1:
-                (cells[column],) = values
+            if cell and len(replacements[column, cell]) == 1:
+                (cells[column],) = replacements[column, cell]
         if cells.get("patient"):
             cells["split"] = splits.get(cells["patient"], cells.get("split", ""))
         edited.append(cells)
-    return [*edited]
+    return edited
 
 
 def _write_rows(

@@ -41,7 +41,7 @@ def pair_pictures(reader: TableReader) -> ImportedData | None:
     if tables := [one for one in reader.candidates if "mask" in one.sources]:
         data = reader.import_tables("volumes", tables)
         rows = [{"mask_names": _name_masks(row), **row} for row in data.rows]
-        return replace(data, layout=data.layout.replace("labelled", "named"), rows=rows)
+        return replace(data, rows=rows)
     root = reader.folder.root
     files = [file for file in reader.folder.files if is_image(file) and not options.table]
     base = Path(os.path.commonpath([file.parent for file in files])) if files else root

@@ -160,7 +160,7 @@ def _read_options(section: _Section, labels: Path | None) -> ImportOptions:
 
 def _set_key(text: str, key_path: tuple[str, ...], key: str, value: object) -> str:
     """Set a key of a mapping in YAML text, or remove the key if `value` is None."""
-    node = yaml.compose(text, yaml.BaseLoader)
+    node: Any = yaml.compose(text, yaml.BaseLoader)
     for parent in key_path:
         node = next(child for name, child in node.value if name.value == parent)
     entry = f"{key}: {json.dumps(value, ensure_ascii=False)}"

@@ -85,7 +85,7 @@ def import_volume_masks(
         data = reader.import_tables("volumes", paired)
         if any(is_image(Path(row["file"])) for row in data.rows):
             return None
-        return _add_structures(replace(data, layout=data.layout.replace("labelled", "named")))
+        return _add_structures(data)
     if options.labels or not any(map(is_volume_file, scans)):
         return None
     return _import_patient_folders(root, scans)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.annotations import (
     AnnotatedImage,
     BoxAnnotations,
@@ -74,7 +75,7 @@ def import_boxes(folder: ImageFolder, annotations: Path | None) -> ImportedData 
     return ImportedData(
         "coco_boxes",
         folder.root,
-        f"from {found.format} files",
+        f"in {format_count(len(found.files), f'{found.format} file')}",
         rows,
         {} if has_sizes else {"exif": "upright"},
         stated={key: f"the field {key} of the COCO file" for key in columns},

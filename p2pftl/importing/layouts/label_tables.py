@@ -17,6 +17,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.cells import normalize_id, parse_numbers
 from p2pftl.data.column_aliases import SPLIT_NAMES, is_alias
 from p2pftl.data.columns import read_cell
+from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import WarningCollector, summarize_skip_reasons
 from p2pftl.data.manifest import find_id_column
 from p2pftl.data.path_names import MASK_WORD, find_matching_word, normalise_path
@@ -178,7 +179,7 @@ class TableReader:
         return ImportedData(
             use,
             self.folder.root,
-            f"labelled in {stated.get('label', name)}",
+            f"in {stated.get('label', name)}",
             rows,
             id_column=first.id_column,
             stated=stated,
@@ -218,34 +219,26 @@ class TableReader:
         Raises:
             DataError: E335 if the values of several columns name different images
         """
-        near = Path(table.name).parent
+        path = Path(table.name)
         lines = [cells for _, cells in sample_evenly(table.lines, SAMPLED_LINES)]
-        found = {}
+        images = {}
+        ranks = {}
         for name in table.columns:
             cells = [line[name] for line in lines]
             is_numeric = len(parse_numbers(cells)) == len(cells)
             # A row number, or an age beside a DICOM id, can match a file name by chance.
             if name == id_column or (is_numeric and name != "file" and (id_column or not name)):
                 continue
-            matches = [self._find_files(cell, near) for cell in cells]
-            files = {file for own in matches for file in own}
-            is_plausible = _are_mostly_distinct([own[0] for own in matches if own], len(cells))
-            if files and (is_alias(name, "file") or is_plausible):
-                are_images = not files <= self.folder.left_out.keys() and not _names_masks(name)
-                rank = name == "file", are_images, not is_numeric, is_alias(name, "file")
-                found[name] = (*rank, sum(len(own) == 1 for own in matches)), matches
-        if not found:
-            return (
-                "file"
-                if Path(table.name) == self.options.table and "file" in table.columns
-                else None
-            )
-        best = max(found, key=lambda name: found[name][0])
-        rank, matches = found[best]
-        rivals = [
-            name for name, own in found.items() if own[0][:-1] == rank[:-1] and own[1] != matches
-        ]
-        if rivals := [name for name in rivals if 2 * found[name][0][-1] > rank[-1]]:
+            found = [file for cell in cells for file in self._find_files(cell, path.parent)[:1]]
+            if found and (is_alias(name, "file") or _are_mostly_distinct(found, len(cells))):
+                are_masks = _names_masks(name) or {*found} <= self.folder.left_out.keys()
+                ranks[name] = name == "file", not are_masks, not is_numeric, is_alias(name, "file")
+                images[name] = found
+        if not images:  # the data source then reports the files of a named table as missing
+            return "file" if path == self.options.table and "file" in table.columns else None
+        best = max(images, key=lambda name: (ranks[name], len(images[name])))
+        rivals = [n for n in images if ranks[n] == ranks[best] and images[n] != images[best]]
+        if rivals:
             raise make_column_question(table, "file", [best, *rivals])
         return best
 
@@ -259,6 +252,7 @@ class TableReader:
             cells = [line[name] for line in lines if line[name]]
             masks = [mask for cell in cells for mask in self._find_masks(cell, near)[:1]]
             has_names = len(parse_numbers(cells)) < len(cells)
+            masks = [mask for mask in masks if not is_text_file(mask)]
             if has_names and _are_mostly_distinct(masks, len(cells)):
                 return name
         return "mask" if "mask" in table.columns else None

@@ -60,11 +60,12 @@ def describe_study(
     yield "labels", data.layout
     if not catalogue.amounts:
         yield topic, ", ".join(f"{name} ({count:,})" for name, count in counts.items())
-    origin = _describe_patients(data) or "from the DICOM headers, the folders or the arrays"
+    origin = "from the DICOM headers" if data.is_dicom else "one for each folder, or from an array"
+    origin = _describe_patients(data) or origin
     if catalogue.group == "image":
-        origin = "not named, so scores are too high if a patient has several images"
+        origin = "not named, so scores are too high if a patient has several files"
         if data.rows:
-            origin += "; name them by --patient-column or --patient-pattern, or in the table"
+            origin += "; see --patient-column and --patient-pattern"
         if data.patient_origin:
             origin += f"; {data.patient_origin}"
     yield "patients", origin
@@ -79,7 +80,7 @@ def describe_study(
         yield "sites", "not used, so the patients are assigned to the twins at random"
     parts = Counter(sample.split for sample in samples)
     if given := [f"{parts[name]:,} {name}" for name in ("train", "val", "test") if parts[name]]:
-        origin = data.stated.get("split", "the names of the folders or files")
+        origin = data.stated.get("split", "the names of the folders, files or arrays")
         yield "split", f"{', '.join(given)}, from {origin}"
     elif shards:
         yield "split", f"drawn from the seed, with {len(_list_test_samples(shards)):,} test cases"
@@ -94,8 +95,7 @@ def describe_update(data: ImportedData, added: Sequence[Row]) -> Iterator[Line]:
     if classes:
         yield "classes", ", ".join(f"{name} ({count:,})" for name, count in sorted(classes.items()))
     yield from describe_omissions(data)
-    has_patients = any(row.get("patient") for row in data.rows)
-    for column in filter(None, (data.label_column, has_patients and "patient")):
+    for column in filter(None, (data.label_column, "patient" if _describe_patients(data) else "")):
         if missing := sum(not row.get(column) for row in added):
             yield "to do", f"fill the column {column} in {format_count(missing, 'new row')}"
 

@@ -103,7 +103,7 @@ def write_starter_scenario(
     imported = _select_classes(imported, imported.categories if keeps_all else options.classes)
     case_file = name_case_file(imported, path.with_suffix(""))
     sheet = path.with_name(f"{path.stem}-cases.png") if previews else None
-    for other in filter(None, (imported.rows and case_file, sheet)):
+    for other in filter(None, (case_file if imported.rows else None, sheet)):
         _check_is_free(other, force)
     origins = list_origins(imported)
     patients = len({one.patient for one in origins})
