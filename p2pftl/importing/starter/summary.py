@@ -79,11 +79,14 @@ def describe_study(
     else:
         yield "sites", "not used, so the patients are assigned to the twins at random"
     parts = Counter(sample.split for sample in samples)
+    splits = []
     if given := [f"{parts[name]:,} {name}" for name in ("train", "val", "test") if parts[name]]:
         origin = data.stated.get("split", "the names of the folders, files or arrays")
-        yield "split", f"{', '.join(given)}, from {origin}"
-    elif shards:
-        yield "split", f"drawn from the seed, with {len(_list_test_samples(shards)):,} test cases"
+        splits.append(f"{', '.join(given)}, from {origin}")
+    if shards and not parts["test"]:
+        splits.append(f"{len(_list_test_samples(shards)):,} test, drawn from the seed")
+    if splits:
+        yield "split", "; ".join(splits)
 
 
 def describe_update(data: ImportedData, added: Sequence[Row]) -> Iterator[Line]:
