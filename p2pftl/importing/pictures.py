@@ -88,7 +88,10 @@ def _find_class_folders(reader: TableReader) -> ClassFolders | None:
     options = reader.options
     found = guess_class_folders(reader.folder, options.folders, options.classes)
     sizes = found.count_images()
-    if options.folders or options.classes or found.question:
+    has_expected = not {*map(simplify_spelling, options.classes)}.isdisjoint(
+        map(simplify_spelling, sizes)
+    )
+    if options.folders or has_expected or found.question:
         return found if sizes else None
     if len({*map(simplify_spelling, sizes)}) < 2 or max(sizes.values()) < 2:
         return None

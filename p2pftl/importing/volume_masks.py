@@ -195,25 +195,34 @@ def _list_structures_of_readable_cases(cases: Sequence[Case]) -> list[set[str]]:
         DataError: the faults of the masks, if no case is readable
     """
     notes = WarningCollector("refuse")
-    contoured = []
+    files = {}
     for case in cases:
         with notes.skip_on_error("cases"):
-            if masks := _select_masks(case):
-                contoured.append(_list_structures(case, masks))
+            files[case] = _select_masks(case)
+    # A case's only mask is a label map, unless other cases have such a file for each structure.
+    separate = {
+        name_mask_file(file) for masks in files.values() if len(masks) > 1 for file in masks
+    }
+    contoured = []
+    for case, masks in files.items():
+        with notes.skip_on_error("cases"):
+            if masks:
+                contoured.append(_list_structures(case, masks, separate))
     if not contoured:
         notes.raise_collected_errors()
     return contoured
 
 
-def _list_structures(case: Case, masks: Mapping[Path, str]) -> set[str]:
+def _list_structures(case: Case, masks: Mapping[Path, str], separate: set[str]) -> set[str]:
     """Return the structure names in a case's masks, or the label numbers if unnamed."""
     names: set[str] = set()
     for file, kind in masks.items():
+        is_label_map = name_mask_file(file) not in separate
         if kind != VOLUME_FILE:
             names.update(name.lower() for name in list_structure_names(file, case.where))
-        elif len(masks) == 1 or file.name.lower().endswith(".seg.nrrd"):
+        elif is_label_map or file.name.lower().endswith(".seg.nrrd"):
             for layer in read_label_maps(file, case.where):
-                if layer.names or len(masks) == 1:
+                if layer.names or is_label_map:
                     names.update(layer.names.get(n, str(n)).lower() for n in layer.values if n > 0)
                 else:
                     names.add(name_mask_file(file).lower())

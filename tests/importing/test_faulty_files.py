@@ -25,7 +25,7 @@ def check_faults(data: Path, expected: set[tuple[str, str]]) -> None:
     assert read_faults(starter.fault_list) == expected
     catalogue = load_scenario(starter.path).data.source.list_samples({}, 0)
     assert read_faults(catalogue.fault_list) == expected
-    for messages in (starter.left_out, catalogue.notes):
+    for messages in (starter.details, catalogue.notes):
         assert "Git LFS" in str(messages)
         assert "Meier" not in str(messages)
 

@@ -14,11 +14,13 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.sources.boxes import CocoBoxes
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.profiles import count_patients
+from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from tests.support.cli.app import app
 from tests.support.data import layouts
+from tests.support.data.imports import get_detail, import_source
 from tests.support.data.layouts import Picture, write_file, write_images, write_lines
 
 DATA = Path("data")
@@ -57,7 +59,7 @@ def write_dirty_and_clean(layout, pictures):
 
 
 def build_starter(data=DATA, **answer):
-    starter = write_starter_scenario("mine", data=data, force=True, **answer)
+    starter = write_starter_scenario("mine", data, ImportOptions(**answer), force=True)
     assert not starter.todo
     return build_federation(load_scenario(starter.path, SMALL))
 
@@ -99,11 +101,30 @@ def run_and_evaluate(name, suffix=""):
 def test_messy_data_set_layout_loads_same_data_as_clean_label_table(layout):
     write_dirty_and_clean(layout, PICTURES)
     assert load_cohorts(DATA) == load_cohorts(Path("clean"))
-    # A hand-written scenario that names only the folder reads it in the same way.
-    source = CocoBoxes if layout in layouts.WITH_BOXES else Images
-    assert (
-        source("data", size=64).list_samples({}, 0).checksum == build_starter().catalogue.checksum
-    )
+
+
+@pytest.mark.parametrize("layout", ALL_LAYOUTS)
+def test_scenario_that_names_only_a_messy_folder_is_refused_until_it_is_imported(layout):
+    write_dirty_and_clean(layout, PICTURES)
+    before = {file: file.read_bytes() for file in DATA.rglob("*") if file.is_file()}
+    use = "coco_boxes" if layout in layouts.WITH_BOXES else "images"
+    scenario = {
+        "rounds": 1,
+        "topology": {"use": "ring", "twins": 2},
+        "task": "classification" if use == "images" else "detection",
+        "data": {"use": use, "path": "data", "size": 64, "broken": "skip"},
+    }
+    Path("old.yaml").write_text(json.dumps(scenario))
+
+    def list_checksum(name):
+        return load_scenario(Path(name)).data.source.list_samples({}, 0).checksum
+
+    if layout is not layouts.long_split_names:  # these are plain class folders
+        with pytest.raises(DataError, match=r"E335.*p2pftl import"):
+            list_checksum("old.yaml")
+    invoke("import", "old.yaml")
+    assert list_checksum("old.yaml") == import_source("clean", size=64).list_samples({}, 0).checksum
+    assert before == {file: file.read_bytes() for file in DATA.rglob("*") if file.is_file()}
 
 
 @pytest.mark.slow
@@ -155,7 +176,7 @@ def test_generated_config_reports_mask_files_and_skips_damaged_image():
     layouts.busi(DATA, PICTURES)
     write_file(next(DATA.rglob("*(3).png")), b"cut")
     next(DATA.rglob("*(5).png")).unlink()  # its masks remain
-    assert "72 images: segmentation masks" in invoke("new", "mine", "--data", "data")
+    assert "72 of 107 files: segmentation masks" in invoke("new", "mine", "--data", "data")
     assert len(build_starter().catalogue.samples) == 34
 
 
@@ -171,14 +192,14 @@ def test_class_folders_with_mask_or_test_in_their_names_are_still_read_as_classe
 
 def test_images_with_masks_but_no_classes_are_refused_for_classification():
     write_images(DATA, PICTURES, "Kvasir-SEG/images/{n}.png", "Kvasir-SEG/masks/{n}.png")
-    with pytest.raises(DataError, match=r"E302.*segmentation"):
+    with pytest.raises(DataError, match=r"E335.*segmentation"):
         Images("data").list_samples({}, 0)
 
 
 def test_patient_folder_in_two_classes_is_one_patient():
     for k, picture in enumerate(PICTURES):
         write_file(DATA / f"{k % 2}/patient{k // 4}/{k}.png", picture.content)
-    assert len({one.patient for one in Images("data").list_samples({}, 0).samples}) == 9
+    assert len({one.patient for one in import_source(DATA).list_samples({}, 0).samples}) == 9
 
 
 @pytest.mark.parametrize("layout", [layouts.covid_radiography, layouts.darknet])
@@ -203,24 +224,12 @@ def test_damaged_labels_csv_raises_error_instead_of_falling_back_to_class_folder
         build_starter()
 
 
-def test_image_label_and_patient_under_dp_do_not_depend_on_other_patients_files():
-    source = Images(
-        "data", classes=("benign", "malignant"), at_site=True, independent_patients=True
-    )
-    patterns = ("all/{split}/{label}/{n}.png", "all/{split}/{label}/{n}_mask.png")
-    write_images(DATA, PICTURES[:1], *patterns)
-    alone = source.list_samples({}, 0)
-    write_images(DATA, PICTURES, *patterns)
-    write_lines(DATA, PICTURES, "labels.csv", "{n},{label},{split}", "file,label,patient")
-    together = source.list_samples({}, 0)
-    assert (alone.samples, alone.identities) == (together.samples[:1], together.identities[:1])
-
-
 def test_missing_image_is_not_replaced_by_file_of_same_name_in_other_split():
     layouts.roboflow_coco(DATA, PICTURES)
     (DATA / "Testing/8.png").unlink()
-    with pytest.raises(DataError, match="E301"):
-        CocoBoxes("data").list_samples({}, 0)
+    starter = write_starter_scenario("mine", DATA)
+    assert starter.found.startswith("35 images")
+    assert "no such file" in get_detail(starter, "left out")
 
 
 @pytest.mark.parametrize("rival", ["table", "coco", "boxes and table", "folders"])
@@ -247,20 +256,22 @@ def test_label_table_id_matching_several_images_raises_ambiguity_error():
     write_images(DATA, PICTURES[:18], "left/{n}.png")
     write_images(DATA, PICTURES[18:], "right/{n}.png")
     write_lines(DATA, PICTURES[:18], "labels.csv", "{n},{label}", "file,label")
-    with pytest.raises(DataError, match=r"E335.*18 of 18"):
+    with pytest.raises(DataError, match=r"E335.*labels.csv:2"):
         build_starter()
 
 
 def test_image_with_several_box_classes_counts_for_each_and_is_labelled_by_rarest():
     layouts.clean_coco(DATA, PICTURES)
-    source = CocoBoxes("data")
+    source = CocoBoxes("data", "data/coco.json")
     catalogue = source.list_samples({}, 0)
     assert count_patients(source, catalogue).classes == {"lung": 33, "nodule": 18, "nothing": 3}
     assert sum(sample.label == 2 for sample in catalogue.samples) == 18
 
 
 def test_class_of_detection_image_under_dp_does_not_depend_on_other_patients():
-    source = CocoBoxes("data", classes=("lung", "nodule"), independent_patients=True)
+    source = CocoBoxes(
+        "data", "data/coco.json", classes=("lung", "nodule"), independent_patients=True
+    )
     both = PICTURES[4]
     labels = set()
     for box in both.boxes:  # the other patient decides which class is rarer
@@ -289,20 +300,20 @@ def test_normalised_or_corner_coordinates_in_coco_are_refused(convert, word):
         replace(one, boxes=[(b[0], *convert(*b[1:])) for b in one.boxes]) for one in PICTURES
     ]
     layouts.clean_coco(DATA, pictures)
-    for read in (build_starter, lambda: CocoBoxes("data").list_samples({}, 0)):
+    for read in (build_starter, lambda: CocoBoxes("data", "data/coco.json").list_samples({}, 0)):
         with pytest.raises(DataError, match=f"E333.*{word}"):
             read()
 
 
 @pytest.mark.parametrize("line", ["0 40 30 8 8", "2 .5 .5 .1 .1", "0 .5 .5 .1", "0 .5 .5 0 .1"])
 @pytest.mark.slow_after_first
-def test_invalid_yolo_annotations_raise_error_unless_their_images_are_skipped(line):
+def test_images_with_invalid_yolo_annotations_are_left_out_and_counted(line):
     layouts.darknet(DATA, PICTURES)
     for number in (3, 9, 20):
         write_file(DATA / f"obj/{number}.txt", line)
-    with pytest.raises(DataError, match="E333"):
-        CocoBoxes("data").list_samples({}, 0)
-    assert len(CocoBoxes("data", broken="skip").list_samples({}, 0).samples) == 33
+    starter = write_starter_scenario("mine", DATA)
+    assert starter.found.startswith("33 images")
+    assert get_detail(starter, "left out").startswith("3 of 36 files")
 
 
 def test_generated_detection_config_does_not_test_on_copy_of_training_image():
@@ -318,7 +329,7 @@ def test_generated_detection_config_has_fewer_rounds_for_many_images_with_big_bo
     images, box_side, rounds
 ):
     for number in range(images):
-        write_file(DATA / f"{number}.png", PICTURES[0].content)
+        write_file(DATA / f"{number}.png", layouts.make_noise(number))
         write_file(DATA / f"{number}.txt", f"0 .5 .5 {box_side} {box_side}")
     assert load_scenario(write_starter_scenario("mine", data=DATA).path, SMALL).rounds == rounds
 
@@ -326,16 +337,17 @@ def test_generated_detection_config_has_fewer_rounds_for_many_images_with_big_bo
 def test_yolo_polygon_becomes_its_bounding_box():
     write_images(DATA, PICTURES[:1], "a.png")
     write_file(DATA / "a.txt", "0 .25 .5 .5 .25 .75 .5")
-    source = CocoBoxes("data", size=64)
+    source = import_source(DATA, size=64)
     assert source.read(source.list_samples({}, 0).samples).boxes[0].tolist() == [[16, 16, 48, 32]]
 
 
 @pytest.mark.slow
 def test_real_zero_based_voc_files_give_same_boxes_and_patients_as_coco(real_data):
-    folder = real_data / "xray_boxes"
+    folder = Path(shutil.copytree(real_data / "xray_boxes", DATA))
     found = []
-    for annotations in (None, str(folder / "annotations_voc")):
-        source = CocoBoxes(str(folder), annotations, ("Left Lung", "Consolidation"), size=64)
+    for annotations in (None, folder / "annotations_voc"):
+        classes = ("Left Lung", "Consolidation")
+        source = import_source(folder, ImportOptions(labels=annotations), classes=classes, size=64)
         found.append(
             {s.file: (s.patient, sorted(s.edges)) for s in source.list_samples({}, 0).samples}
         )
@@ -344,7 +356,7 @@ def test_real_zero_based_voc_files_give_same_boxes_and_patients_as_coco(real_dat
 
 def test_dicom_folder_with_pascal_voc_files_generates_detection_config(real_data):
     starter = write_starter_scenario("mine", data=real_data / "dicom_ct")
-    assert "37 Pascal VOC files" in starter.found
+    assert "lesion (37)" in get_detail(starter, "classes")
     assert load_scenario(starter.path, SMALL).data.source.has_boxes
 
 

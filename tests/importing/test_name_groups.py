@@ -1,27 +1,27 @@
 """Test the groups in file and folder names, from their discovery to the split."""
 
+import json
+import os
 from dataclasses import replace
 from hashlib import sha256
 from itertools import product
 from pathlib import Path
 
 import pytest
-import yaml
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Sample
-from p2pftl.data.holdout.private_shards import list_split_keys
-from p2pftl.data.sources.boxes import CocoBoxes
-from p2pftl.data.sources.images import Images
-from p2pftl.data.sources.volumes import Volumes
-from p2pftl.hospital.site_plan import load_site_scenario
+from p2pftl.data.column_aliases import SPLIT_NAMES
 from p2pftl.data.path_names import is_image
-from p2pftl.importing.layouts.names import find_split_in_path
+from p2pftl.data.sources.volumes import Volumes
 from p2pftl.importing.name_patterns import find_name_groups
+from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.shards import divide_among_twins
+from tests.support.data.ct_volume import make_volume, write_nifti
+from tests.support.data.imports import get_detail, import_source, read_rows
 from tests.support.data.layouts import MASK, make_noise, write_file
 
 CLASSES = ("normal", "covid")
@@ -54,12 +54,10 @@ def make_names(*templates):
 
 def find(names):
     samples = [
-        Sample(
-            name, 0, int("covid/" in name), name, split=find_split_in_path(Path(name).parts[:-1])
-        )
+        Sample(name, 0, int("covid/" in name), name, split=SPLIT_NAMES.get(Path(name).parts[0], ""))
         for name in names
     ]
-    return find_name_groups(samples, Path(), CLASSES)
+    return find_name_groups(samples, CLASSES)
 
 
 def write(root, *templates):
@@ -104,7 +102,7 @@ def test_names_with_patients_give_one_group_for_each(templates):
     names = make_names(*templates.split("|"))
     groups = find(names)
     assert_groups_are_patients(groups.keys, names.values())
-    assert groups.pattern.unit == "group"
+    assert groups.are_patients
     assert groups.crossing == (24 if "leaky" in templates else 0)
 
 
@@ -141,13 +139,13 @@ def test_augmented_copies_stay_together_but_are_no_patients(templates):
     groups = find(make_names(*templates.split("|")))
     assert len({*groups.keys}) == 96
     assert groups.keys[:96] == groups.keys[-96:]
-    assert groups.pattern.unit == "image"
+    assert not groups.are_patients
 
 
 def test_class_with_running_numbers_beside_one_with_patients_is_no_patient():
     names = [name for name in make_names("{c}/{p}_{z}.png") if "normal" in name]
     groups = find([*names, *(f"covid/Covid ({n}).png" for n in range(48))])
-    assert (len({*groups.keys}), groups.pattern.unit) == (12 + 48, "image")
+    assert (len({*groups.keys}), groups.are_patients) == (12 + 48, False)
 
 
 @pytest.mark.parametrize(
@@ -165,33 +163,62 @@ def test_class_with_running_numbers_beside_one_with_patients_is_no_patient():
 def test_real_data_without_patients_in_their_names_get_no_groups(real_data, name):
     files = sorted(filter(is_image, (real_data / name).rglob("*")))
     classes = sorted({file.parent.name for file in files})
-    samples = [Sample(str(file), 0, classes.index(file.parent.name), "") for file in files]
+    samples = [
+        Sample(os.path.relpath(file, real_data / name), 0, classes.index(file.parent.name), "")
+        for file in files
+    ]
     assert find_name_groups(samples, classes=classes) is None
     assert find_name_groups(samples) is None
 
 
-def read_starter_pattern(root):
-    starter = write_starter_scenario(str(root.parent / "s"), data=root)
-    assert "24 groups" in starter.groups
-    assert "smith" not in starter.groups + starter.path.read_text()
-    return yaml.safe_load(starter.path.read_text())["data"]["group_pattern"]
+def start(root, **options):
+    """Run `new`, and return the data source of its scenario."""
+    starter = write_starter_scenario(str(root.parent / "s"), root, ImportOptions(**options))
+    assert "24 patients" in starter.found
+    assert "smith" not in str(starter.details) + starter.path.read_text()
+    return load_scenario(starter.path).data.source
 
 
 @pytest.mark.parametrize("is_private", [False, True])
-@pytest.mark.parametrize("kind", ["classes", "targets"])
-def test_pattern_of_starter_groups_the_catalogue(tmp_path, kind, is_private):
+@pytest.mark.parametrize("task", ["classification", "multilabel"])
+def test_starter_names_the_patients_in_its_table(tmp_path, task, is_private):
     root = tmp_path / "data"
-    names = write(root, "{c}/smith{k} ({z}).png" if kind == "classes" else "smith{p}_{z}.png")
-    source = Images(str(root), size=16, independent_patients=is_private)
-    if kind == "targets":
+    names = write(root, "smith{p}_{z}.png" if task == "multilabel" else "{c}/smith{k} ({z}).png")
+    if task == "multilabel":
         lines = [f"{Path(name).name},{p % 2},{p // 12}" for name, p in names.items()]
         write_file(root / "labels.csv", "\n".join(["file,a,b", *lines]))
-        source = replace(source, manifest=str(root / "labels.csv"), targets=("a", "b"))
-    catalogue = replace(source, group_pattern=read_starter_pattern(root)).list_samples({}, 0)
+    source = replace(start(root, task=task), independent_patients=is_private)
+    catalogue = source.list_samples({}, 0)
     samples = catalogue.samples
     assert_groups_are_patients([s.patient for s in samples], [names[s.file] for s in samples])
-    assert (catalogue.group, catalogue.objection, catalogue.label_unit) == ("group", None, "image")
+    assert (catalogue.group, catalogue.objection, catalogue.label_unit) == (
+        "patient",
+        None,
+        "image",
+    )
     assert not any(note.startswith(codes.PATIENT_IDENTITY) for note in catalogue.notes)
+
+
+@pytest.mark.parametrize(
+    ("image", "mask"),
+    [
+        ("imagesTr/pat{p:02}_visit{v}_0000.nii.gz", "labelsTr/pat{p:02}_visit{v}.nii.gz"),
+        ("pat{p}_visit{v}/ct.nii.gz", "pat{p}_visit{v}/liver.nii.gz"),
+        ("{c}/pat{p}_{v}.nii.gz", ""),
+    ],
+)
+def test_repeated_volumes_of_a_patient_get_one_patient_in_the_table(tmp_path, image, mask):
+    root = tmp_path / "data"
+    volume, labels = make_volume()
+    for p, v in product(range(10), range(3)):
+        write_nifti(root / image.format(p=p, v=v, c=CLASSES[p % 2]), volume)
+        if mask:
+            write_nifti(root / mask.format(p=p, v=v), labels)
+    if "Tr" in image:
+        write_file(root / "dataset.json", json.dumps({"labels": {"liver": 1, "tumour": 2}}))
+    rows = read_rows(import_source(root).manifest)
+    pairs = {(row["patient"], row["file"].partition("pat")[2].partition("_")[0]) for row in rows}
+    assert (len(rows), len(pairs), len(dict(pairs))) == (30, 10, 10)
 
 
 def test_split_of_boxes_by_image_is_replaced_by_one_by_group(tmp_path):
@@ -199,10 +226,27 @@ def test_split_of_boxes_by_image_is_replaced_by_one_by_group(tmp_path):
     names = write(root, "{leaky}/images/{p}_{z}_png.rf.{hash}.png")
     for name in names:
         write_file(Path(name.replace("/images/", "/labels/")).with_suffix(".txt"), "0 .5 .5 .2 .2")
-    source = CocoBoxes(str(root), size=64, group_pattern=read_starter_pattern(root))
-    samples = source.list_samples({}, 0).samples
+    samples = start(root).list_samples({}, 0).samples
     assert_groups_are_patients([s.patient for s in samples], [names[s.file] for s in samples])
     assert [sample.split for sample in samples] == [""] * 96
+
+
+def test_split_column_of_the_user_wins_over_groups_in_names(tmp_path):
+    root = tmp_path / "data"
+    names = [Path(name).name for name in write(root, "{p}_{z}.png")]
+    splits = ["test" if name.endswith("4.png") else "train" for name in names]
+    lines = [f"{name},{k // 4 % 2},{splits[k]}" for k, name in enumerate(names)]
+    write_file(root / "labels.csv", "\n".join(["file,label,split", *lines]))
+    starter = write_starter_scenario(str(tmp_path / "s"), root)
+    assert [row["split"] for row in read_rows(starter.table)] == splits
+    assert starter.found.startswith("96 images")
+    assert "divides 24 groups" in get_detail(starter, "note")
+
+
+def test_augmented_copies_share_a_part_without_counting_as_patients(tmp_path):
+    write(tmp_path / "data", "{c}/{n}.png", "{c}/{n}_flip.png")
+    catalogue = import_source(tmp_path / "data", size=16).list_samples({}, 0)
+    assert (catalogue.group, len({one.patient for one in catalogue.samples})) == ("image", 96)
 
 
 def test_starter_for_masks_measures_only_the_training_groups(tmp_path, monkeypatch):
@@ -215,7 +259,7 @@ def test_starter_for_masks_measures_only_the_training_groups(tmp_path, monkeypat
     monkeypatch.setattr(
         Volumes, "measure_sample", lambda self, one: measured.append(one) or measure(self, one)
     )
-    read_starter_pattern(root)
+    start(root)
     scenario = load_scenario(tmp_path / "s.yaml")
     source = scenario.data.source
     twins = dict.fromkeys(scenario.topology.build(scenario.seed).names)
@@ -227,51 +271,27 @@ def test_starter_for_masks_measures_only_the_training_groups(tmp_path, monkeypat
 
 
 def test_one_divided_group_loses_only_its_test_image(tmp_path):
-    names = write(tmp_path, "{split}/{c}/{p} ({z}).png")
-    write_file(tmp_path / "test/normal/50 (9).png", make_noise(999))
-    source = Images(str(tmp_path), size=16, group_pattern=PATTERN, broken="skip")
+    names = write(tmp_path / "data", "{split}/{c}/{p} ({z}).png")
+    write_file(tmp_path / "data/test/normal/50 (9).png", make_noise(999))
+    source = import_source(tmp_path / "data", size=16, broken="skip")
     samples = source.list_samples({}, 0).samples
     assert {sample.file for sample in samples} == {*names}
     assert sum(sample.split == "test" for sample in samples) == 32
 
 
-def test_private_group_cannot_link_or_move_other_groups(tmp_path):
-    write(tmp_path, "{c}/{p} ({z}).png")
-    source = Images(str(tmp_path), size=16, group_pattern=PATTERN, independent_patients=True)
-    before = source.list_samples({}, 0)
-    for number, victim in enumerate((50, 52)):
-        copy = (tmp_path / f"normal/{victim} (1).png").read_bytes()
-        write_file(tmp_path / f"normal/99 ({number}).png", copy)
-    after = source.list_samples({}, 0)
-    assert after.objection.code == codes.DUPLICATE_IMAGE
-    assert len({sample.patient for sample in after.samples}) == 25
-    assert list_split_keys(after)[:96] == list_split_keys(before)
+@pytest.mark.parametrize(("pattern", "patients"), [(PATTERN, 24), (r"/\d", 3), (".+", 96)])
+def test_pattern_of_the_user_wins_over_the_guess(tmp_path, pattern, patients):
+    write(tmp_path / "data", "{c}/{p} ({z}).png")
+    source = import_source(tmp_path / "data", ImportOptions(patient_pattern=pattern))
+    assert len({row["patient"] for row in read_rows(source.manifest)}) == patients
 
 
-def test_unmatched_images_are_no_groups_and_are_refused_with_privacy(tmp_path):
-    write(tmp_path, "{c}/{p} ({z}).png")
-    source = Images(str(tmp_path), size=16, group_pattern=r"(5\d) \(")
-    assert source.list_samples({}, 0).group == "image"
-    private = replace(source, independent_patients=True).list_samples({}, 0)
-    assert private.objection.code == codes.PRIVACY_LEAK
-
-
-def test_organiser_cannot_define_the_private_unit_of_a_site(tmp_path):
-    data = {"use": "images", "path": None, "classes": [*CLASSES], "group_pattern": "(.*)"}
-    values = {"data": data, "rounds": 1, "topology": {"use": "ring", "twins": 2}}
+@pytest.mark.parametrize("pattern", ["(", "(q)"])
+def test_unusable_pattern_is_refused(tmp_path, pattern):
+    write(tmp_path / "data", "{c}/{z}.png")
     with pytest.raises(DataError) as caught:
-        load_site_scenario(values | {"privacy": {"epsilon": 1}}, tmp_path / "s.yaml")
-    assert (caught.value.code, caught.value.where) == (codes.PRIVACY_LEAK, "data.group_pattern")
-
-
-@pytest.mark.parametrize(
-    ("pattern", "block"), [("(", None), ("png", None), ("(q)", None), ("(.)", 2)]
-)
-def test_unusable_pattern_is_refused(tmp_path, pattern, block):
-    write(tmp_path, "{c}/{z}.png")
-    with pytest.raises(DataError) as caught:
-        Images(str(tmp_path), size=16, group_pattern=pattern, block=block).list_samples({}, 0)
-    assert (caught.value.code, caught.value.where) == (codes.PATIENT_IDENTITY, "data.group_pattern")
+        import_source(tmp_path / "data", ImportOptions(patient_pattern=pattern))
+    assert (caught.value.code, caught.value.where) == (codes.PATIENT_IDENTITY, "--patient-pattern")
 
 
 @pytest.mark.parametrize("template", ["{}.png", "cju{}.jpg", "ID_{:.9}.png"])

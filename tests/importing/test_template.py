@@ -23,6 +23,7 @@ from tests.support.data.ct_volume import (
     write_rtstruct,
     write_series,
 )
+from tests.support.data.imports import get_detail, read_rows, write_rows
 from tests.support.hub import require_hub_model
 from tests.support.scenario.alternatives import FINE_TUNING, FROM_SCRATCH, take_alternative
 
@@ -79,7 +80,7 @@ def plan_starter(data=DATA):
     """Write and plan the starter, and return its data source, catalogue and number of twins."""
     starter = write_starter_scenario("scenarios/mine", data=data)
     assert not starter.todo
-    assert SECRET not in starter.found + starter.path.read_text()
+    assert SECRET not in starter.found + str(starter.details) + starter.path.read_text()
     scenario = load_without_download(starter.path)
     twins = len(compile_plan(scenario).shards)
     return scenario.data.source, scenario.data.source.list_samples({}, 0), twins
@@ -195,12 +196,11 @@ def test_starter_scenario_ignores_csv_outside_data_folder():
 def test_starter_scenario_reports_coverage_of_partial_label_csv():
     write_pictures("{}/{}.png")
     lines = [f"{name}/{k}.png,{name}" for name in CLASSES for k in range(5)]
-    (DATA / f"{SECRET}.csv").write_text("\n".join(["file,label", *lines]))
+    (DATA / "some.csv").write_text("\n".join(["file,label", *lines]))
     starter = write_starter_scenario("mine", data=DATA)
     assert starter.found.startswith("10 images")
-    assert starter.left_out[0].startswith("6 images")
-    assert SECRET not in starter.found + str(starter.left_out)
-    assert starter.note  # fewer lines than pictures do not make patients
+    assert get_detail(starter, "left out").startswith("6 of 16 files")
+    assert "each counted as one patient" in starter.found
 
 
 def write_folders(folders):
@@ -210,8 +210,7 @@ def write_folders(folders):
 
 def test_starter_scenario_reports_folder_depth_of_sites_and_classes():
     write_folders("siteA/0 siteA/1 siteB/0 siteB/1 siteC/0")
-    found = write_starter_scenario("mine", data=DATA).found
-    assert "2 class folders, read as scanner/class" in found
+    assert "scanner/class" in get_detail(write_starter_scenario("mine", data=DATA), "labels")
     assert plan_starter()[1].classes == ("0", "1")
 
 
@@ -264,7 +263,7 @@ def test_starter_scenario_does_not_mistake_patient_volume_folders_for_classes(co
     write_volumes(SECRET + "{}/t1.nii.gz", SECRET + "{}/liver.nii.gz", count)
     starter = write_starter_scenario("mine", data=DATA)
     assert "without labels" in starter.found
-    assert starter.table is None
+    assert {row["label"] for row in read_rows(starter.table)} == {""}
 
 
 @pytest.mark.parametrize("name", ["$HOME", "${X}y"])
@@ -372,15 +371,13 @@ def test_new_command_asks_for_label_csv_for_unlabelled_pacs_export():
     Image.new("L", (16, 16)).save(DATA / "icon.png")
     result = CliRunner().invoke(app, ["new", "mine", "--data", str(DATA)])
     assert result.exit_code == 0
-    assert all(word in result.output for word in ("16 DICOM", "mine-labels.csv", "PatientID,label"))
+    assert all(word in result.output for word in ("8 cases", "column label of mine.csv"))
     assert SECRET not in result.output
+    rows = read_rows("mine.csv")
+    write_rows("mine.csv", [row | {"label": CLASSES["clear" not in row["file"]]} for row in rows])
+    assert count_patients(compile_plan(load_without_download(Path("mine.yaml"))).catalogue) == 8
     lines = [f"{name}-{number},{name}" for name in CLASSES for number in range(4)]
-    Path("mine-labels.csv").write_text("\n".join(["PatientID,label", *lines]))
-    compile_plan(load_without_download(Path("mine.yaml")))
-    assert (
-        "check that mine-labels.csv" in write_starter_scenario("mine", data=DATA, force=True).todo
-    )
-    shutil.move("mine-labels.csv", DATA)
+    (DATA / "diagnoses.csv").write_text("\n".join(["PatientID,label", *lines]))
     assert count_patients(plan_starter()[1]) == 8
 
 
@@ -440,16 +437,16 @@ def test_generated_label_csv_is_owner_only_and_not_overwritten():
     Path("scenarios/mine.yaml").unlink()
     with pytest.raises(UsageError) as caught:
         write_starter_scenario("scenarios/mine", data=DATA)
-    assert (caught.value.code, caught.value.where) == ("E601", "scenarios/mine-labels.csv")
+    assert (caught.value.code, caught.value.where) == ("E601", "scenarios/mine.csv")
 
 
 @pytest.mark.parametrize(
     ("write", "use", "word"),
     [
-        (lambda: write_pictures("{}{}.png"), "images", "file,label"),
-        (lambda: write_pictures("{}{}/1.png"), "images", "file,label"),
+        (lambda: write_pictures("{}{}.png"), "images", "column label"),
+        (lambda: write_pictures("{}{}/1.png"), "images", "column label"),
         (lambda: write_pictures("{}/{}.png", 2), "images", "4 patients"),
-        (lambda: write_volumes("{}.nii.gz"), "labelled_volumes", "file,label"),
+        (lambda: write_volumes("{}.nii.gz"), "labelled_volumes", "column label"),
     ],
 )
 def test_starter_scenario_reports_missing_labels_or_too_few_patients(write, use, word):
@@ -471,7 +468,7 @@ def test_write_starter_rejects_missing_empty_or_mixed_format_folder(write, word)
     write()
     with pytest.raises(DataError) as caught:
         write_starter_scenario("scenarios/mine", data=DATA)
-    assert (caught.value.code, caught.value.where) == ("E301", str(DATA))
+    assert (caught.value.code, Path(caught.value.where).name) == ("E301", str(DATA))
     assert word in caught.value.problem
     assert not list(Path("scenarios").iterdir())
 
@@ -529,7 +526,7 @@ def test_starter_scenario_creates_twins_from_site_column_of_label_csv(columns, s
     lines = [f"{CLASSES[k % 2]}{k // 2}.png,{k % 2},p{k},{cell}" for k, cell in enumerate(cells)]
     (DATA / "labels.csv").write_text("\n".join([f"file,label,patient,{columns}", *lines]))
     starter = write_starter_scenario("scenarios/mine", data=DATA)
-    assert SECRET not in starter.note + starter.path.read_text()
+    assert SECRET not in str(starter.details) + starter.path.read_text()
     shards = compile_plan(load_without_download(starter.path)).shards
     found = {name: len(s.train + s.validation + s.own_test) for name, s in shards.items()}
-    assert found == expected if expected else starter.note and len(found) == 2
+    assert found == expected if expected else get_detail(starter, "note") and len(found) == 2

@@ -13,7 +13,10 @@ from tests.support.data.mask_pictures import start_source, write_volume
 
 def pair(*templates, folder=None):
     files = [Path(one.format(k, half=k // 2, rest=k % 2)) for one in templates for k in range(4)]
-    return [(row["image"], row["mask"]) for row in pair_volumes(Path(), files, folder)]
+    return [
+        (str(image), *map(str, masks))
+        for image, masks in pair_volumes(Path(), files, folder).items()
+    ]
 
 
 @pytest.mark.parametrize(

@@ -136,9 +136,13 @@ def describe_omissions(data: ImportedData, notes: Sequence[str] = ()) -> Iterato
 def find_untested_classes(
     source: DataSource, catalogue: Catalogue, shards: Mapping[str, Shard]
 ) -> list[str]:
-    """Return the classes or structures that no test case has."""
-    counts = _count_cases(source, catalogue, _list_test_samples(shards))
-    return [] if catalogue.amounts else [name for name, count in counts.items() if not count]
+    """Return the classes or structures that no test case has, or that only one case has."""
+    counts = _count_cases(source, catalogue, catalogue.samples)
+    tested = _count_cases(source, catalogue, _list_test_samples(shards)) if shards else counts
+    names = [
+        name for name, count in counts.items() if not tested[name] or (count < 2 and not shards)
+    ]
+    return [] if catalogue.amounts else names
 
 
 def make_untested_error(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -156,10 +155,11 @@ class _Trial:
         catalogue = list_scenario_samples(scenario, {})
         patients = len({sample.patient for sample in catalogue.samples})
         study = replace(study, patients=patients, has_patients=catalogue.group != "image")
-        shards = _divide(self._load(study), catalogue) if patients >= MIN_PATIENTS else {}
+        shards, todo = _divide(self._load(study), catalogue, patients)
         details = [*summary.describe_study(data, source, catalogue, study.sites, shards)]
         details += summary.describe_omissions(data, catalogue.notes)
-        if shards and (untested := summary.find_untested_classes(source, catalogue, shards)):
+        untested = summary.find_untested_classes(source, catalogue, shards)
+        if untested and patients >= MIN_PATIENTS:
             has_given_test = any(sample.split == "test" for sample in catalogue.samples)
             if not (has_chosen_classes or has_given_test or source.targets or data.use == "npz"):
                 raise summary.make_untested_error(source, catalogue, untested)
@@ -168,9 +168,6 @@ class _Trial:
             details.append(("note", study.sites.note))
         if sheet:
             write_contact_sheet(source, catalogue, sheet)
-        todo = ""
-        if patients < MIN_PATIENTS:
-            todo = f"add patients: {format_count(patients, 'patient')} cannot be split and tested"
         found = summary.format_headline(data, source, catalogue)
         return study, StarterScenario(
             self.path, found, (*details,), None, sheet, todo, fault_list=catalogue.fault_list
@@ -181,13 +178,17 @@ class _Trial:
         return load_scenario(self.path)
 
 
-def _divide(scenario: Scenario, catalogue: Catalogue) -> Mapping[str, Shard]:
-    names = scenario.topology.build(scenario.seed).names
-    with suppress(DataError):  # the plan explains why the patients cannot be split
-        return divide_among_twins(
-            scenario, catalogue, {n: scenario.build_scanner(n) for n in names}
-        )
-    return {}
+def _divide(
+    scenario: Scenario, catalogue: Catalogue, patients: int
+) -> tuple[Mapping[str, Shard], str]:
+    """Return each twin's samples and "", or else {} and what the user must do first."""
+    if patients < MIN_PATIENTS:
+        return {}, f"add patients: {format_count(patients, 'patient')} cannot be split and tested"
+    scanners = {n: scenario.build_scanner(n) for n in scenario.topology.build(scenario.seed).names}
+    try:
+        return divide_among_twins(scenario, catalogue, scanners), ""
+    except DataError as error:
+        return {}, str(error)
 
 
 def _select_classes(data: ImportedData, classes: Sequence[str]) -> ImportedData:

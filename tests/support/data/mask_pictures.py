@@ -8,6 +8,7 @@ import SimpleITK
 from PIL import Image
 
 from p2pftl.data.volumes.geometry import Array
+from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.load import load_scenario
 from tests.support.data.ct_volume import write_nifti
@@ -62,5 +63,7 @@ def write_volume(path: Path, voxels: Array) -> None:
 
 def start_source(data: Path, **hints: Any) -> Any:
     """Return the data source that `p2pftl new` writes for `data`."""
-    starter = write_starter_scenario(str(data.parent / "new"), data=data, force=True, **hints)
+    starter = write_starter_scenario(
+        str(data.parent / "new"), data, ImportOptions(**hints), force=True
+    )
     return load_scenario(starter.path).data.source

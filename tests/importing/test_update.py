@@ -1,0 +1,172 @@
+"""`p2pftl import` adds new files to a table, and converts scenarios that relied on a guess."""
+
+import json
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from p2pftl.core.errors import DataError, ScenarioError
+from p2pftl.hospital.membership.site import create_site, open_site
+from p2pftl.scenario.load import load_scenario
+from tests.support.cli.app import app
+from tests.support.data.imports import read_rows, write_rows
+from tests.support.data.layouts import MASK, make_noise, write_file
+
+REST = "topology: {use: ring, twins: 2}\nrounds: 2\n"
+NEW_FILES = "p2pftl import adds new files"
+
+
+@pytest.fixture(autouse=True)
+def empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(template, patients=range(12), content=None):
+    """Write two files for each patient. Odd patients are ill."""
+    for p in patients:
+        for z in range(2):
+            name = template.format(p=p, z=z, c=("well", "ill")[p % 2])
+            write_file(Path("data", name), content or make_noise(2 * p + z))
+
+
+def invoke(*words):
+    result = CliRunner().invoke(app, words)
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+def list_samples(name="s.yaml"):
+    return load_scenario(Path(name)).data.source.list_samples({}, 0)
+
+
+@pytest.mark.parametrize(
+    ("image", "label", "content"),
+    [
+        ("{c}/p{p}_{z}.png", "{c}/p{p}_{z}_mask.png", MASK),
+        ("images/p{p}_{z}.png", "masks/p{p}_{z}.png", MASK),
+        ("images/p{p}_{z}.png", "labels/p{p}_{z}.txt", "0 .5 .5 .4 .4"),
+    ],
+    ids=["classes", "masks", "boxes"],
+)
+def test_run_reports_new_files_until_they_are_imported(image, label, content):
+    write(image)
+    write(label, content=content)
+    invoke("new", "s", "--data", "data")
+    assert NEW_FILES not in str(list_samples().notes)
+    write(image, [12])
+    write(label, [12], content)
+    catalogue = list_samples()
+    assert (len(catalogue.samples), NEW_FILES in str(catalogue.notes)) == (24, True)
+    assert "added 2 cases" in invoke("import", "s.yaml")
+    catalogue = list_samples()
+    assert (len(catalogue.samples), NEW_FILES in str(catalogue.notes)) == (26, False)
+    assert len({sample.patient for sample in catalogue.samples}) == 13
+    assert "added 0 cases" in invoke("import", "s.yaml")
+
+
+def test_import_keeps_edits_and_applies_renamings_to_new_rows():
+    write("{c}/p{p}_{z}.png")
+    invoke("new", "s", "--data", "data")
+    rows = read_rows("s.csv")[1:]
+    for row in rows:
+        row["label"] = row["label"].replace("well", "healthy")
+        row["patient"] = row["patient"].replace("p4", "p2")
+        row["split"] = "test" if row["patient"] in ("p2", "p3") else "train"
+        row["age"] = "50"
+    write_rows("s.csv", rows)
+    write_file(Path("data/well/p4_7.png"), make_noise(99))
+    invoke("import", "s.yaml")
+    *kept, added = read_rows("s.csv")
+    assert kept == rows
+    assert [*added.values()] == ["well/p4_7.png", "healthy", "p2", "", "test", ""]
+
+
+def test_import_keeps_edited_boxes():
+    write("p{p}_{z}.png")
+    write("p{p}_{z}.txt", content="0 .5 .5 .4 .4")
+    invoke("new", "s", "--data", "data")
+    document = json.loads(Path("s.coco.json").read_text())
+    document["annotations"][0]["bbox"] = [1, 2, 30, 40]
+    del document["annotations"][1]
+    Path("s.coco.json").write_text(json.dumps(document))
+    write("p{p}_{z}.png", [12])
+    write("p{p}_{z}.txt", [12], "0 .5 .5 .4 .4")
+    invoke("import", "s.yaml")
+    updated = json.loads(Path("s.coco.json").read_text())
+    assert updated["annotations"][:23] == document["annotations"]
+    assert [box["image_id"] for box in updated["annotations"][23:]] == [25, 26]
+
+
+@pytest.mark.parametrize(("template", "label"), [("{c}/{p}{z}.png", "well"), ("{p}{z}.png", "")])
+def test_new_file_that_the_own_table_lacks_gets_its_folder_or_an_empty_label(template, label):
+    write(template)
+    files = sorted(Path("data").rglob("*.png"))
+    lines = [f"{file.relative_to('data')},{int(file.stem[:-1]) % 2}" for file in files]
+    write_file(Path("data/labels.csv"), "\n".join(["file,label", *lines[1:]]))
+    invoke("new", "s", "--data", "data")
+    write(template, [12])
+    assert ("to do" in invoke("import", "s.yaml")) == (not label)
+    assert [row["label"] for row in read_rows("s.csv")[23:]] == [label] * 2
+
+
+def test_mask_that_arrives_later_completes_its_row():
+    write("images/{p}{z}.png")
+    write("masks/{p}{z}.png", range(11), MASK)
+    invoke("new", "s", "--data", "data")
+    write("masks/{p}{z}.png", [11], MASK)
+    invoke("import", "s.yaml")
+    assert len(list_samples().samples) == 24
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        "data: {use: images, group_pattern: 'x(\\d+)_', path: data, size: 16}  # mine",
+        "data: {use: images, path: data, size: 16, group_pattern: 'x(\\d+)_'}  # mine",
+        "data:\n  use: images  # mine\n  path: data\n  group_pattern: 'x(\\d+)_'  # old\n  size: 16",
+    ],
+)
+def test_older_scenario_names_the_import_which_keeps_its_pattern_and_comments(data):
+    write("{c}/x{p}_{z}.png", range(4))  # too few patients for a guess
+    Path("s.yaml").write_text(f"{data}\n{REST}")
+    with pytest.raises(ScenarioError, match="p2pftl import"):
+        list_samples()
+    invoke("import", "s.yaml")
+    assert len({sample.patient for sample in list_samples().samples}) == 4
+    scenario = load_scenario(Path("s.yaml"))
+    assert (scenario.rounds, scenario.data.source.size) == (2, 16)
+    assert "# mine" in Path("s.yaml").read_text()
+
+
+@pytest.mark.parametrize(
+    ("template", "header", "line"),
+    [
+        ("scans/{p}{z}.png", "file,label,patient", "{p}{z},{c},{p}"),
+        ("{c}/{p}{z}.png", "file,label,subject", "{c}/{p}{z}.png,{c},{p}"),
+    ],
+)
+def test_table_that_needs_a_guess_is_refused_until_it_is_imported(template, header, line):
+    write(template)
+    lines = [line.format(p=p, z=z, c=("well", "ill")[p % 2]) for p in range(12) for z in range(2)]
+    write_file(Path("data/own.csv"), "\n".join([header, *lines]))
+    Path("s.yaml").write_text(REST + "data: {use: images, manifest: data/own.csv, broken: skip}")
+    with pytest.raises(DataError, match=r"E335.*p2pftl import"):
+        list_samples()
+    invoke("import", "s.yaml")
+    assert len({sample.patient for sample in list_samples().samples}) == 12
+
+
+def test_site_imports_the_folder_of_each_twin():
+    write("download/{c}/p{p}_{z}.png")
+    twins = {"ct-01": {"path": str(Path("data").absolute())}}
+    create_site(Path("site"), {"name": "a", "via": ["b"], "twins": twins})
+    invoke("import", "site/site.yaml")
+    rows = read_rows(open_site(Path("site")).config.twins["ct-01"].manifest)
+    assert (len(rows), len({row["patient"] for row in rows})) == (24, 12)
+
+
+def test_import_of_a_scenario_without_files_is_refused():
+    invoke("new", "s")
+    result = CliRunner().invoke(app, ["import", "s.yaml"])
+    assert (result.exit_code, "E613" in result.output) == (2, True)
