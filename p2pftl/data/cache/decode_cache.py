@@ -13,12 +13,13 @@ from __future__ import annotations
 import hashlib
 import math
 import os
+import shutil
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterator, Mapping, Sequence, Set
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from importlib import metadata
 from pathlib import Path
 from typing import Any, ClassVar, Generic, Protocol, TypeVar
@@ -48,6 +49,7 @@ SERIAL_SECONDS = 0.3  # about as long as it takes to start a process
 BATCH_SECONDS = 0.1  # target duration of one batch in a worker process
 MEMORY_CAP = 2**20  # bytes; `allocate_array` memory-maps larger arrays
 ABANDONED_SECONDS = 3600  # an older unfinished entry is assumed to come from a killed process
+TEMPORARY_SHARE = 0.25  # of the free disk space, for the arrays of a temporary decoder
 FAULT_LIST = "faults.csv"
 _LIBRARIES = ("highdicom", "nibabel", "numpy", "pillow", "pydicom", "scipy", "SimpleITK")
 
@@ -88,10 +90,13 @@ class Decoder(ABC, Generic[Item, Facts]):
         task: plural noun for the items, shown in the progress bar
         types: the dataclasses that occur in `DecodedItem.facts`, besides `SkipReason` and
             `CachedDataError`
+        is_temporary: whether the entries only save another decoder from reading the files again.
+            Their arrays are left out if disk space is short, so use `DecodeCache.find` to get them.
     """
 
     task: ClassVar[str] = "files"
     types: ClassVar[tuple[type, ...]] = ()
+    is_temporary: ClassVar[bool] = False
 
     @abstractmethod
     def list_files(self, item: Item) -> Sequence[Path]:
@@ -204,6 +209,12 @@ class DecodeCache:
                 stored = store.read_entry(slot)  # read back, to memory-map large arrays
             yield stored or decoded
 
+    def find(self, decoder: Decoder[Item, Facts], item: Item) -> DecodedItem[Facts] | None:
+        """Return a decoded item if the cache has a valid entry with arrays, without decoding."""
+        store = _EntryStore(self, decoder)
+        stored = store.read_entry(store.get_entry_path(item))
+        return stored if stored and stored.arrays else None
+
     def load_or_rescan(
         self,
         decoder: PixelDecoder[Item, Facts],
@@ -230,6 +241,10 @@ class DecodeCache:
                 files = [Path(os.fsdecode(file)) for file in head["files"]] if head else []
                 if any(file in places or file.parent in places for file in files):
                     entry.unlink(missing_ok=True)
+
+    def get_decoder_folder(self, kind: type[Decoder[Any, Any]]) -> Path:
+        """Return the folder with the entries of one class of decoder, for all its settings."""
+        return self.data_folder / kind.__name__.strip("_")
 
     def allocate_array(self, shape: Sequence[int], dtype: npt.DTypeLike) -> Array:
         """Return an array of zeros, memory-mapped from a temporary file if it is large.
@@ -304,7 +319,7 @@ class _EntryStore(Generic[Item, Facts]):
         self.cache = cache
         self.decoder = decoder
         self._settings = _hash_text(repr(decoder))[:12]
-        self._folder = cache.data_folder / type(decoder).__name__.strip("_")
+        self._folder = cache.get_decoder_folder(type(decoder))
 
     def get_entry_path(self, item: Item) -> _Slot[Item]:
         files = self.decoder.list_files(item)
@@ -330,6 +345,8 @@ class _EntryStore(Generic[Item, Facts]):
 
     def build_entries(self, slots: Sequence[_Slot[Item]]) -> Generator[bytes | DataError]:
         """Build cache entries, switching to worker processes if there is enough work."""
+        reserve = (1 - TEMPORARY_SHARE) * self._measure_free_disk()
+        build = partial(self.build_entry, reserve=reserve)
         started = time.monotonic()
         for done, slot in enumerate(slots):
             seconds = time.monotonic() - started
@@ -338,20 +355,28 @@ class _EntryStore(Generic[Item, Facts]):
             # Go parallel once decoding has taken as long as starting a process, and the remaining
             # items would take at least three times as long.
             if done and left > 1 and min(seconds, each * left / 3) >= SERIAL_SECONDS:
-                yield from map_in_processes(
-                    self.build_entry, slots[done:], int(BATCH_SECONDS / each) + 1
-                )
+                yield from map_in_processes(build, slots[done:], int(BATCH_SECONDS / each) + 1)
                 return
-            yield self.build_entry(slot)
+            yield build(slot)
 
-    def build_entry(self, slot: _Slot[Item]) -> bytes | DataError:
-        """Decode and cache an item; return its serialised metadata or the decoding error."""
+    def build_entry(self, slot: _Slot[Item], reserve: float) -> bytes | DataError:
+        """Decode and cache an item; return its serialised metadata or the decoding error.
+
+        Args:
+            reserve: bytes of disk space that a temporary decoder's arrays must leave free
+        """
         try:
             decoded = self.decoder.decode(slot.item)
         except NotASliceError as error:
             return self.write_entry(slot, DecodedItem(CachedDataError.from_error(error)))
         except DataError as error:  # not stored: permissions and libraries can change
             return error.with_traceback(None)
+        if self.decoder.is_temporary:
+            size = sum(array.nbytes for array in decoded.arrays.values())
+            with suppress(DataError):  # the free space does not show a user's quota
+                if self._measure_free_disk() - size > reserve:
+                    return self.write_entry(slot, decoded)
+            decoded = DecodedItem(decoded.facts)
         return self.write_entry(slot, decoded)
 
     def write_entry(self, slot: _Slot[Item], decoded: DecodedItem[Any]) -> bytes:
@@ -380,6 +405,11 @@ class _EntryStore(Generic[Item, Facts]):
                 (self.cache.data_folder / FAULT_LIST).unlink()
             for other in self._folder.parent.glob("*/"):  # other decoders may hold the same files
                 _delete_orphans(other, used if other == self._folder else set())
+
+    def _measure_free_disk(self) -> int:
+        """Return the free bytes on the disk of the cache, whose folder need not exist yet."""
+        with translate_cache_errors(self.cache.folder):
+            return shutil.disk_usage(next(filter(os.path.isdir, self._folder.parents))).free
 
     def _make_folder(self) -> None:
         if not self._folder.is_dir():

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+import shutil
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, ClassVar, cast
@@ -39,8 +41,10 @@ from p2pftl.data.volumes.accounts import VoxelOutcome, explain_mask_changes, for
 from p2pftl.data.volumes.case_reader import (
     CaseDecoder,
     CaseMetadata,
+    CaseReader,
     find_case_files,
     find_picture_files,
+    get_regions,
 )
 from p2pftl.data.volumes.cases import (
     NNUNET_FILE,
@@ -55,7 +59,7 @@ from p2pftl.data.volumes.fingerprint import CaseFingerprint, measure_case
 from p2pftl.data.volumes.formats import get_suffix
 from p2pftl.data.volumes.mask_style import SUFFIXES, MaskStyle, declare_mask_style
 from p2pftl.data.volumes.volume_finder import VolumeFinder
-from p2pftl.data.volumes.volume_reader import VolumeFiles, VolumeMetadata, read_volume
+from p2pftl.data.volumes.volume_reader import VolumeFiles, VolumeMetadata
 
 MAX_STRUCTURES = 255
 CT_WINDOW = (40.0, 400.0)
@@ -133,6 +137,7 @@ class Volumes(VolumeSource, NameGroupedSource):
             manufacturer and model
         sites: the sites whose cases are used, for a table or TotalSegmentator. If empty, all sites
             are used.
+        is_resampled: False only in the copy that `keep_originals` yields
     """
 
     path: str
@@ -146,6 +151,7 @@ class Volumes(VolumeSource, NameGroupedSource):
     automatic_masks: bool = False
     nested: dict[str, tuple[str, ...]] | None = None
     pictures: bool = False
+    is_resampled: bool = field(default=True, kw_only=True, repr=False, metadata={"key": False})
     has_masks: ClassVar[bool] = True
     classes_key: ClassVar[str] = "structures"
 
@@ -342,6 +348,19 @@ class Volumes(VolumeSource, NameGroupedSource):
             unit="grey" if self.pictures else "HU",
         )
 
+    @contextmanager
+    def keep_originals(self) -> Iterator[Volumes]:
+        """Yield a copy of the source that lists the cases without resampling them.
+
+        Listing the copy leaves the original voxels in the cache until the block ends, as far as
+        they fit on the disk. Until then, the cases can be measured, and listed with any spacing and
+        window, without reading their files again.
+        """
+        try:
+            yield replace(self, is_resampled=False)
+        finally:
+            shutil.rmtree(self.open_cache().get_decoder_folder(CaseReader), ignore_errors=True)
+
     def measure_sample(self, sample: Sample) -> CaseFingerprint:
         """Measure a listed case on its original voxels.
 
@@ -349,14 +368,17 @@ class Volumes(VolumeSource, NameGroupedSource):
             DataError: E3xx if its files can no longer be read
         """
         case = cast("_CaseSample", sample)
-        voxels, volume = read_volume(case.files)
-        regions = case.decoder.read_masks(case.files, volume.geometry).regions
-        return measure_case(voxels, volume, regions)
+        original = case.decoder.load_original(case.files)
+        return measure_case(original.arrays["image"], original.facts.volume, get_regions(original))
 
     def _make_decoder(self, listing: CaseList) -> CaseDecoder:
-        patterns = self._choose_patterns(listing)
         return CaseDecoder(
-            patterns, listing.labels, self._spacing, self._window, self.automatic_masks
+            self._choose_patterns(listing),
+            listing.labels,
+            self._spacing,
+            self._window,
+            self.automatic_masks,
+            self.open_cache(),
         )
 
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
@@ -420,7 +442,9 @@ class Volumes(VolumeSource, NameGroupedSource):
                 if files := find_files(case, finder):
                     found.append((index, case, files))
         volumes = [files for _, _, files in found]
-        decoded = finder.cache.decode_and_index(decoder, volumes)
+        decoded = finder.cache.decode_and_index(
+            decoder if self.is_resampled else decoder.reader, volumes
+        )
         # A structure is known in a case if it has a mask there or is declared complete.
         complete = {*self.complete, *_find_complete(listing, decoder.patterns, decoded)}
         cases: dict[int, _ListedCase] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar
 
@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.cache.decode_cache import DecodedItem
+from p2pftl.data.cache.decode_cache import DecodeCache, DecodedItem
 from p2pftl.data.cohort import Window
 from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.volumes.accounts import Account, VoxelOutcome
@@ -136,6 +136,8 @@ class CaseMetadata:
     """Geometry and mask statistics found while decoding one case.
 
     Attributes:
+        grid: the training grid. Before resampling it is None, `overlaps` is empty, and `account`
+            has only the outcomes of reading the masks.
         boxes: bounding box of each structure in the masks, as (start, stop) along each axis
         sizes: number of voxels of each structure
         overlaps: two structure numbers (from 1) and their shared voxels, see `count_overlaps`
@@ -144,7 +146,7 @@ class CaseMetadata:
     """
 
     volume: VolumeMetadata
-    grid: Grid
+    grid: Grid | None
     boxes: Mapping[str, tuple[tuple[int, int], ...]]
     sizes: Mapping[str, int]
     overlaps: tuple[tuple[int, int, int], ...]
@@ -157,38 +159,29 @@ class CaseMetadata:
 
 
 @dataclass(frozen=True)
-class CaseDecoder(VolumeDecoder[CaseMetadata]):
-    """Read a volume and its masks, and resample them to the training grid.
+class CaseReader(VolumeDecoder[CaseMetadata]):
+    """Read a volume and its masks on their original voxels, which needs no spacing and no window.
 
-    The arrays are "image" (int16 HU) and "labels" (uint8) on that grid, and "region NAME", the
-    `Region.bits` of each structure on the original voxels.
+    The arrays are "image" (int16 HU) and "region NAME", the `Region.bits` of each structure.
 
     Attributes:
         patterns: regular expression for the mask names of each structure, in label order
         labels: values in the label maps for each label name, or empty if values have no names
-        spacing: voxel spacing of the training grid in mm
-        window: (centre, width) in HU. Borders that are black under this window are cropped.
         automatic_masks: whether to use automatically generated masks, see `mask_choice`
     """
 
     patterns: Mapping[str, str]
     labels: Mapping[str, tuple[int, ...]]
-    spacing: tuple[float, float, float]
-    window: Window
-    automatic_masks: bool = False
+    automatic_masks: bool
     types: ClassVar[tuple[type, ...]] = (CaseMetadata, VolumeMetadata, Geometry, Grid)
+    is_temporary: ClassVar[bool] = True
 
     def decode(
         self, item: VolumeFiles, rescan: Rescanner | None = None
     ) -> DecodedItem[CaseMetadata]:
         hu, volume = read_volume(item)
         hu = rescan_volume(hu, item, volume, rescan)
-        geometry = volume.geometry
-        found = self.read_masks(item, geometry)
-        # The crop must not depend on the masks, because `predict` has no masks.
-        box = find_network_box(hu, item, self.window)
-        grid = choose_grid(geometry, box, self.spacing)
-        # Keep the masks at their original resolution too, for scoring.
+        found = self.read_masks(item, volume.geometry)
         arrays = {f"region {name}": region.bits for name, region in found.regions.items()}
         boxes = {
             name: tuple((side.start, side.stop) for side in region.box)
@@ -197,46 +190,20 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         checksum = hashlib.sha256(volume.checksum)
         for name in sorted(boxes):
             checksum.update(repr((name, boxes[name])).encode() + found.regions[name].bits.tobytes())
-        arrays["image"] = resample_image(hu, geometry, grid)
-        arrays["labels"] = _resample_structures(found, geometry, grid)
-        _count_hidden_structures(found, hu, self.window)
-        account = {outcome: dict(counts) for outcome, counts in found.account.items()}
-        sizes = {name: region.size for name, region in found.regions.items()}
-        has_overlaps = VoxelOutcome.COVERED.name in account
-        overlaps = tuple(
-            count_overlaps(found.get_regions_by_structure_id()) if has_overlaps else ()
-        )
         facts = CaseMetadata(
             volume,
-            grid,
+            None,
             boxes,
-            sizes,
-            overlaps,
-            account,
+            {name: region.size for name, region in found.regions.items()},
+            (),
+            _copy_account(found),
             checksum.digest(),
             found.values,
             tuple(found.palette.items()),
             found.has_colours,
             found.has_separate_files,
         )
-        return DecodedItem(facts, arrays)
-
-    def get_original_masks(
-        self, decoded: DecodedItem[CaseMetadata], contoured: Collection[str]
-    ) -> OriginalMasks:
-        """Return a case's masks at their original resolution.
-
-        A structure in `contoured` that has no mask gets an empty region.
-        """
-        facts = decoded.facts
-        regions = {}
-        for number, name in enumerate(self.patterns, 1):
-            if name in facts.boxes:
-                box = tuple(slice(*limits) for limits in facts.boxes[name])
-                regions[number] = Region(box, decoded.arrays[f"region {name}"])
-            elif name in contoured:
-                regions[number] = join_regions([])
-        return OriginalMasks(regions, facts.volume.geometry, facts.grid)
+        return DecodedItem(facts, {**arrays, "image": hu})
 
     def read_masks(self, item: VolumeFiles, geometry: Geometry) -> FoundStructures:
         """Read all mask files of a case onto the voxel grid of its volume."""
@@ -361,6 +328,92 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         return list(
             {own: 0 for name in names or [str(value)] for own in found.match_mask_name(name)}
         )
+
+
+@dataclass(frozen=True)
+class CaseDecoder(VolumeDecoder[CaseMetadata]):
+    """Read a volume and its masks, and resample them to the training grid.
+
+    The arrays "image" (int16 HU) and "labels" (uint8) are on that grid. The regions stay on the
+    original voxels, for scoring.
+
+    Attributes:
+        patterns, labels, automatic_masks: see `CaseReader`
+        spacing: voxel spacing of the training grid in mm
+        window: (centre, width) in HU. Borders that are black under this window are cropped.
+        cache: the cache that may hold the entries of `reader`
+    """
+
+    patterns: Mapping[str, str]
+    labels: Mapping[str, tuple[int, ...]]
+    spacing: tuple[float, float, float]
+    window: Window
+    automatic_masks: bool = False
+    cache: DecodeCache = field(default=DecodeCache(), repr=False)
+    types: ClassVar[tuple[type, ...]] = CaseReader.types
+
+    @property
+    def reader(self) -> CaseReader:
+        """The first step of decoding, which reads the files."""
+        return CaseReader(self.patterns, self.labels, self.automatic_masks)
+
+    def load_original(
+        self, item: VolumeFiles, rescan: Rescanner | None = None
+    ) -> DecodedItem[CaseMetadata]:
+        """Return a case on its original voxels, from `cache` if it is there, or from its files.
+
+        Raises:
+            DataError: E3xx
+        """
+        stored = None if rescan else self.cache.find(self.reader, item)
+        return stored or self.reader.decode(item, rescan)
+
+    def decode(
+        self, item: VolumeFiles, rescan: Rescanner | None = None
+    ) -> DecodedItem[CaseMetadata]:
+        original = self.load_original(item, rescan)
+        hu = original.arrays["image"]
+        geometry = original.facts.volume.geometry
+        found = FoundStructures(self.patterns, geometry.shape, item.where, get_regions(original))
+        # The crop must not depend on the masks, because `predict` has no masks.
+        box = find_network_box(hu, item, self.window)
+        grid = choose_grid(geometry, box, self.spacing)
+        arrays = {
+            **original.arrays,
+            "image": resample_image(hu, geometry, grid),
+            "labels": _resample_structures(found, geometry, grid),
+        }
+        _count_hidden_structures(found, hu, self.window)
+        account = {**original.facts.account, **_copy_account(found)}
+        has_overlaps = VoxelOutcome.COVERED.name in account
+        overlaps = tuple(
+            count_overlaps(found.get_regions_by_structure_id()) if has_overlaps else ()
+        )
+        facts = replace(original.facts, grid=grid, overlaps=overlaps, account=account)
+        return DecodedItem(facts, arrays)
+
+    def get_original_masks(
+        self, decoded: DecodedItem[CaseMetadata], contoured: Collection[str]
+    ) -> OriginalMasks:
+        """Return a case's masks at their original resolution.
+
+        A structure in `contoured` that has no mask gets an empty region.
+        """
+        known = dict.fromkeys(contoured, join_regions([])) | get_regions(decoded)
+        regions = {k: known[name] for k, name in enumerate(self.patterns, 1) if name in known}
+        return OriginalMasks(regions, decoded.facts.volume.geometry, decoded.facts.grid)
+
+
+def get_regions(decoded: DecodedItem[CaseMetadata]) -> dict[str, Region]:
+    """Return the region of each structure that a case has a mask for, on the original voxels."""
+    return {
+        name: Region(tuple(slice(*limits) for limits in box), decoded.arrays[f"region {name}"])
+        for name, box in decoded.facts.boxes.items()
+    }
+
+
+def _copy_account(found: FoundStructures) -> Account:
+    return {outcome: dict(counts) for outcome, counts in found.account.items()}
 
 
 def _place_labels(layer: LabelMap, geometry: Geometry, where: str) -> Array:

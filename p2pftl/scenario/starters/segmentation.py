@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from statistics import median
@@ -21,7 +22,8 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.intervals import Floats
 from p2pftl.core.utils.progress import track_items
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Sample
+from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.cohort import Catalogue, Sample
 from p2pftl.data.sources.volumes import GREY_WINDOW, Volumes
 from p2pftl.data.volumes.fingerprint import CaseFingerprint, StructureFingerprint
 from p2pftl.data.volumes.scales import HU, NO_AIR, SHIFTED
@@ -29,7 +31,7 @@ from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.shards import divide_among_twins, list_scenario_samples
 from p2pftl.scenario.starters.recognised_data import sample_evenly
 
-LISTING_SPACING = (50.0, 50.0, 50.0)  # the split needs no resampled images, so they are tiny
+GRID_KEYS = ("window", "spacing")  # the settings on which the decoded volumes depend
 SAMPLED_VOLUMES = 50
 SAMPLED_PICTURES = 200
 WINDOW_MARGIN = 0.1  # of the range of typical values, on each side
@@ -67,7 +69,8 @@ class Choice(NamedTuple):
 def derive_settings(scenario: Scenario) -> dict[str, Choice]:
     """Return the settings that suit a scenario's masks, by the last part of their keys.
 
-    The result is empty if no sampled training case has a structure.
+    The result is empty if no sampled training case has a structure. The cases are left in the
+    cache at the resulting spacing and window, so that a later listing need not read their files.
 
     Raises:
         DataError: E3xx if the cases cannot be listed
@@ -75,35 +78,39 @@ def derive_settings(scenario: Scenario) -> dict[str, Choice]:
     source = scenario.data.source
     assert isinstance(source, Volumes)
     twins = scenario.topology.build(scenario.seed).names
-    coarse_data = replace(scenario.data, source=replace(source, spacing=LISTING_SPACING))
-    training = _list_training_samples(replace(scenario, data=coarse_data), twins)
-    sampled = sample_evenly(training, SAMPLED_PICTURES if source.pictures else SAMPLED_VOLUMES)
-    cases = [source.measure_sample(one) for one in track_items("measuring masks", sampled)]
-    rules = _Rules(source, cases)
-    if not rules.structures:
-        return {}
-    return {
-        "window": rules.window,
-        "spacing": rules.spacing,
-        **rules.choose_network_input(),
-        "balance": rules.choose_balance(),
-        **rules.choose_augmentation(),
-        **rules.choose_length(max(1, len(training) // len(twins))),
-    }
-
-
-def _list_training_samples(scenario: Scenario, twins: Sequence[str]) -> list[Sample]:
-    """Return the samples that the run will train on.
-
-    This decodes all cases, because faulty cases and near copies affect the split.
-    """
     scanners = {name: scenario.build_scanner(name) for name in twins}
-    catalogue = list_scenario_samples(scenario, scanners)
+    with source.keep_originals() as originals:
+        # All cases are read, because faulty cases and near copies affect the split.
+        catalogue = _list_samples(scenario, originals, scanners)
+        training = _select_training_samples(scenario, catalogue, scanners)
+        sampled = sample_evenly(training, SAMPLED_PICTURES if source.pictures else SAMPLED_VOLUMES)
+        cases = [source.measure_sample(one) for one in track_items("measuring masks", sampled)]
+        settings = _Rules(source, cases).choose_settings(max(1, len(training) // len(twins)))
+        # Floats, as in a loaded scenario, because the cache's key is the text of the values.
+        grid: dict[str, Any] = {
+            key: tuple(map(float, settings[key].value)) for key in settings.keys() & GRID_KEYS
+        }
+        with suppress(DataError):  # the settings stand, and the next listing reports the fault
+            _list_samples(scenario, replace(source, **grid), scanners)
+    return settings
+
+
+def _list_samples(
+    scenario: Scenario, source: Volumes, scanners: Mapping[str, AcquisitionSettings]
+) -> Catalogue:
+    data = replace(scenario.data, source=source)
+    return list_scenario_samples(replace(scenario, data=data), scanners)
+
+
+def _select_training_samples(
+    scenario: Scenario, catalogue: Catalogue, scanners: Mapping[str, AcquisitionSettings]
+) -> list[Sample]:
+    """Return the samples that the run will train on."""
     try:
         shards = divide_among_twins(scenario, catalogue, scanners)
     except DataError:  # the plan will explain why the patients cannot be split
         return [sample for sample in catalogue.samples if sample.split != "test"]
-    return [sample for name in twins for sample in shards[name].train]
+    return [sample for name in scanners for sample in shards[name].train]
 
 
 @dataclass(frozen=True)
@@ -194,6 +201,18 @@ class _Rules:
     @property
     def has_single_slices(self) -> bool:
         return median(len(case.profiles[0]) for case in self.cases) == 1
+
+    def choose_settings(self, cases_per_twin: int) -> dict[str, Choice]:
+        if not self.structures:
+            return {}
+        return {
+            "window": self.window,
+            "spacing": self.spacing,
+            **self.choose_network_input(),
+            "balance": self.choose_balance(),
+            **self.choose_augmentation(),
+            **self.choose_length(cases_per_twin),
+        }
 
     def choose_network_input(self) -> dict[str, Choice]:
         """Choose between axial slices for the pretrained encoder and blocks for a 3D U-Net.

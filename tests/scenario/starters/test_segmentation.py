@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import errno
+import math
+import shutil
+from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import nibabel
@@ -11,8 +17,12 @@ import numpy as np
 import pytest
 
 from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.cache import decode_cache
+from p2pftl.data.sources.volumes import Volumes
+from p2pftl.data.volumes import formats
 from p2pftl.data.volumes.accounts import VoxelOutcome
 from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.shards import divide_among_twins
 from p2pftl.scenario.starters.template import write_starter_scenario
 
@@ -160,3 +170,105 @@ def test_soft_tissue_window_warns_only_if_the_outline_is_lost(
 def test_coarse_spacing_warns_if_most_of_a_structure_is_lost(tmp_path: Path) -> None:
     source = make_starter(tmp_path, side=9, left=11).data.source
     assert list_hidden(replace(source, spacing=(1, 8, 8))) == {VoxelOutcome.COARSE}
+
+
+@pytest.fixture
+def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path / "cache"))
+    return tmp_path / "cache"
+
+
+@pytest.fixture
+def reads(cache: Path, monkeypatch: pytest.MonkeyPatch) -> Counter[Path]:
+    """How often the voxels of each NIfTI file are read, once the layout has been recognised."""
+    counts = Counter[Path]()
+    read_nifti = formats.read_nifti
+    keep_originals = Volumes.keep_originals
+
+    def count_and_read(path: Path, *arguments: Any) -> Any:
+        counts[path] += 1
+        return read_nifti(path, *arguments)
+
+    def start_counting(source: Volumes) -> Any:
+        counts.clear()
+        return keep_originals(source)
+
+    monkeypatch.setattr(Volumes, "keep_originals", start_counting)
+    monkeypatch.setattr(formats, "read_nifti", count_and_read)
+    monkeypatch.setattr(decode_cache, "SERIAL_SECONDS", math.inf)  # workers would not count
+    return counts
+
+
+def describe_cases(source: Volumes) -> list[Any]:
+    catalogue = source.list_samples({}, 0)
+    cohort = source.read(catalogue.samples)
+    originals = [own.to_label_map() for own in cohort.originals]
+    arrays = [*cohort.volumes, *cohort.masks, *originals]
+    return [catalogue, *((own.dtype, own.shape, own.tobytes()) for own in arrays)]
+
+
+def list_decoders(cache: Path) -> list[str]:
+    return [folder.name for folder in cache.glob("decoded/*/Case*")]
+
+
+def test_starter_and_plan_together_read_each_volume_once(
+    tmp_path: Path, cache: Path, reads: Counter[Path]
+) -> None:
+    scenario = make_starter(tmp_path, slice_mm=5, body_axes=(0, 2, 1))  # needs no backbone
+    before_plan = {path: path.stat().st_ino for path in cache.glob("decoded/*/Case*/*")}
+    compile_plan(scenario)
+    cached = describe_cases(scenario.data.source)
+    assert reads == Counter(tmp_path.glob("data/*/*.nii"))
+    assert before_plan == {path: path.stat().st_ino for path in cache.glob("decoded/*/Case*/*")}
+    assert list_decoders(cache) == ["CaseDecoder"]
+    assert cached == describe_cases(replace(scenario.data.source, cache_folder=None))
+
+
+def test_starter_is_the_same_if_the_disk_holds_only_some_originals(
+    tmp_path: Path, cache: Path, reads: Counter[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = make_starter(tmp_path, size=96)
+    shutil.rmtree(cache)
+    disk = 4 * 3.5 * (96 * 96 * 6 * 2)  # a quarter of it holds three volumes
+
+    def measure_disk(_: Path) -> SimpleNamespace:
+        return SimpleNamespace(free=disk - sum(f.stat().st_size for f in cache.glob("*/*/*/*")))
+
+    monkeypatch.setattr(shutil, "disk_usage", measure_disk)
+    assert load_starter(tmp_path) == expected
+    counts = [count for path, count in reads.items() if path.parent.name == "images"]
+    assert counts.count(1) == 3
+
+
+def test_starter_is_the_same_if_a_quota_refuses_the_originals(
+    tmp_path: Path, cache: Path, reads: Counter[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = make_starter(tmp_path)
+    shutil.rmtree(cache)
+    write = decode_cache.write_atomically
+
+    def write_within_quota(path: Path, content: Any, mode: int) -> None:
+        if isinstance(content, list) and len(content) > 1:  # a header and arrays
+            raise OSError(errno.EDQUOT, "quota exceeded")
+        write(path, content, mode=mode)
+
+    monkeypatch.setattr(decode_cache, "write_atomically", write_within_quota)
+    assert load_starter(tmp_path) == expected
+
+
+def test_original_is_not_used_after_its_file_changed(tmp_path: Path, cache: Path) -> None:
+    source = replace(make_starter(tmp_path).data.source, spacing=(2.0, 2.0, 2.0))
+    with source.keep_originals() as originals:
+        originals.list_samples({}, 0)
+        write_case(tmp_path, 0, size=40)
+        found = describe_cases(source)
+    assert found == describe_cases(replace(source, cache_folder=None))
+
+
+def test_originals_are_deleted_after_an_interrupt(tmp_path: Path, cache: Path) -> None:
+    source = make_starter(tmp_path).data.source
+    with suppress(KeyboardInterrupt), source.keep_originals() as originals:
+        originals.list_samples({}, 0)
+        assert "CaseReader" in list_decoders(cache)
+        raise KeyboardInterrupt
+    assert "CaseReader" not in list_decoders(cache)
