@@ -40,12 +40,19 @@ def reduce_garbage_collection() -> None:
 
 def measure_usable_memory() -> int:
     """Return the usable memory in bytes: the machine's total, capped by any cgroup limit."""
-    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
-    for folder in _list_cgroups("memory"):
-        for name in ("memory.max", "memory.limit_in_bytes"):  # versions 2 and 1
-            with suppress(OSError, ValueError):  # no such file; "max"
-                limits.append(int((folder / name).read_text()))
-    return min(limits)
+    total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return min([total, *(limit for limit, _ in _read_memory_limits())])
+
+
+def measure_free_memory() -> int:
+    """Return the bytes that can be allocated now, on the machine and within any cgroup limit.
+
+    Cached files count as free, because the system drops them when it needs the memory.
+    """
+    import psutil  # would slow the start of every command
+
+    left = [limit - used for limit, used in _read_memory_limits()]
+    return max(0, min([int(psutil.virtual_memory().available), *left]))
 
 
 def measure_gpu_memory() -> tuple[int, ...]:
@@ -66,6 +73,19 @@ def measure_gpu_memory() -> tuple[int, ...]:
         if visible is None or index in names or uuid.startswith(tuple(names)):
             sizes.append(int(mebibytes) << 20 if mebibytes.isdigit() else 0)
     return tuple(sizes)
+
+
+def _read_memory_limits() -> Iterator[tuple[int, int]]:
+    """Yield each memory limit that applies to this process, and how much of it is in use."""
+    for folder in _list_cgroups("memory"):
+        used = 0
+        with suppress(OSError):
+            stat = dict(map(str.split, (folder / "memory.stat").read_text().splitlines()))
+            keys = ("anon", "shmem") if "anon" in stat else ("total_rss", "total_shmem")
+            used = sum(int(stat.get(key, 0)) for key in keys)
+        for name in ("memory.max", "memory.limit_in_bytes"):  # versions 2 and 1
+            with suppress(OSError, ValueError):  # no such file; "max"
+                yield int((folder / name).read_text()), used
 
 
 def _read_cgroup_quotas() -> Iterator[float]:

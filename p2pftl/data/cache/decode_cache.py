@@ -116,6 +116,10 @@ class Decoder(ABC, Generic[Item, Facts]):
         """Return extra text for an item's cache key. By default there is none."""
         return ""
 
+    def estimate_memory(self, item: Item) -> int:
+        """Return the peak bytes that `decode` needs, or 0 if they are few or unknown."""
+        return 0
+
 
 class PixelDecoder(Decoder[Item, Facts]):
     """Base of the decoders that can rescan CT images before they resample them."""
@@ -355,7 +359,9 @@ class _EntryStore(Generic[Item, Facts]):
             # Go parallel once decoding has taken as long as starting a process, and the remaining
             # items would take at least three times as long.
             if done and left > 1 and min(seconds, each * left / 3) >= SERIAL_SECONDS:
-                yield from map_in_processes(build, slots[done:], int(BATCH_SECONDS / each) + 1)
+                batch = int(BATCH_SECONDS / each) + 1
+                peak = max(self.decoder.estimate_memory(slot.item) for slot in slots[done:])
+                yield from map_in_processes(build, slots[done:], batch, peak)
                 return
             yield build(slot)
 

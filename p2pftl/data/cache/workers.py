@@ -1,4 +1,4 @@
-"""Apply a function to many items in parallel, with one worker process per core.
+"""Apply a function to many items in parallel, with one worker process per core if memory allows.
 
 The pools of the standard library are not used. They either fork, which is unsafe with threads, or
 run the user's script again in each process. Their processes also outlive a parent that is killed.
@@ -25,12 +25,17 @@ from typing import Any, TypeVar
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.core.utils.resources import count_usable_cores, reduce_garbage_collection
+from p2pftl.core.utils.resources import (
+    count_usable_cores,
+    measure_free_memory,
+    reduce_garbage_collection,
+)
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 BATCHES_AHEAD = 2  # queued per worker, so that no worker idles while the caller uses a result
+WORKER_BYTES = 200 * 2**20  # of a worker that has imported the imaging libraries
 _ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 # Without these settings glibc returns the memory of each image to the system, and page faults take
 # a fifth of the time.
@@ -38,7 +43,7 @@ _KEEP_MEMORY = {"MALLOC_TRIM_THRESHOLD_": str(64 << 20), "MALLOC_MMAP_THRESHOLD_
 
 
 def map_in_processes(
-    function: Callable[[Item], Result], items: Sequence[Item], batch: int = 1
+    function: Callable[[Item], Result], items: Sequence[Item], batch: int = 1, item_bytes: int = 0
 ) -> Generator[Result]:
     """Apply `function` to each item in worker processes, and yield the results in order.
 
@@ -48,12 +53,15 @@ def map_in_processes(
     Args:
         function: must be picklable, like the items and the results. Its exceptions are re-raised in
             the caller.
+        item_bytes: peak memory for the largest item. Only as many workers start as fit into the
+            free memory, but at least one.
 
     Raises:
         UsageError: E610 if a process dies, for example for lack of memory
     """
     batches = [items[start : start + batch] for start in range(0, len(items), batch)]
-    workers = [_Worker() for _ in range(min(count_usable_cores(), len(batches)))]
+    fitting = max(1, measure_free_memory() // (WORKER_BYTES + item_bytes))
+    workers = [_Worker() for _ in range(min(count_usable_cores(), fitting, len(batches)))]
     idle: SimpleQueue[_Worker] = SimpleQueue()
     for worker in workers:
         idle.put(worker)

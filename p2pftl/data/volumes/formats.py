@@ -13,8 +13,13 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.findings import SkipReason
 from p2pftl.data.volumes.geometry import INDEX_AFFINE, Affine, Array
-from p2pftl.data.volumes.itk_files import is_itk_file, read_itk_file
-from p2pftl.data.volumes.nifti import IDENTITY_AFFINE, UNRELIABLE_ORIENTATIONS, read_nifti
+from p2pftl.data.volumes.itk_files import count_itk_voxels, is_itk_file, read_itk_file
+from p2pftl.data.volumes.nifti import (
+    IDENTITY_AFFINE,
+    UNRELIABLE_ORIENTATIONS,
+    count_nifti_voxels,
+    read_nifti,
+)
 
 LABELS_CAP = 1000  # distinct values in a mask; more suggest an image
 _LABEL_TOLERANCE = 0.05
@@ -73,6 +78,15 @@ def read_volume_file(
     voxels, affine, _ = read_itk_file(path, where)
     reasons = [IDENTITY_AFFINE] if np.array_equal(affine, INDEX_AFFINE) else []
     return _select_channel(voxels, channel, where), affine, reasons
+
+
+def count_voxels(path: Path, where: str) -> int:
+    """Return the voxels in all channels of a volume file by its header, or 0 if that is damaged.
+
+    Raises:
+        DataError: E301, E307, E308, E330
+    """
+    return count_itk_voxels(path, where) if is_itk_file(path) else count_nifti_voxels(path, where)
 
 
 def read_label_maps(path: Path, where: str) -> list[LabelMap]:

@@ -68,12 +68,7 @@ def read_itk_file(path: Path, where: str) -> ItkVolume:
     import SimpleITK
 
     itk: Any = SimpleITK
-    for file in _find_detached_files(path, where):
-        check_regular_file(file, where)
-    reader = itk.ImageFileReader()
-    reader.SetImageIO(_READERS[path.suffix.lower()])  # the format whose header was checked
-    if reader.GetImageIO() == _META:
-        _check_single_reference(path, where)
+    reader = _make_reader(path, where)
     with suppress(RuntimeError, TypeError, ValueError, OSError, zlib.error):  # they name the path
         reader.SetFileName(os.path.abspath(path))
         reader.ReadImageInformation()
@@ -88,6 +83,16 @@ def read_itk_file(path: Path, where: str) -> ItkVolume:
                 return ItkVolume(voxels, affine, _read_segments(image))
     problem = "the file is not an MHA or NRRD file with one volume, or is damaged"
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix="export the file again")
+
+
+def count_itk_voxels(path: Path, where: str) -> int:
+    """Count the voxels of a MetaImage or NRRD file. See `formats.count_voxels`."""
+    reader = _make_reader(path, where)
+    with suppress(RuntimeError, TypeError, ValueError):
+        reader.SetFileName(os.path.abspath(path))
+        reader.ReadImageInformation()
+        return int(math.prod(reader.GetSize()) * reader.GetNumberOfComponents())
+    return 0
 
 
 def encode_itk_files(voxels: Array, affine: Affine, name: str) -> dict[str, bytes]:
@@ -108,6 +113,20 @@ def encode_itk_files(voxels: Array, affine: Affine, name: str) -> dict[str, byte
     with tempfile.TemporaryDirectory() as folder:
         itk.WriteImage(image, os.path.join(folder, name), useCompression=True)
         return {file.name: file.read_bytes() for file in Path(folder).iterdir()}
+
+
+def _make_reader(path: Path, where: str) -> Any:
+    """Return SimpleITK's reader for a file, after checking which files its header refers to."""
+    import SimpleITK
+
+    itk: Any = SimpleITK
+    for file in _find_detached_files(path, where):
+        check_regular_file(file, where)
+    reader = itk.ImageFileReader()
+    reader.SetImageIO(_READERS[path.suffix.lower()])  # the format whose header was checked
+    if reader.GetImageIO() == _META:
+        _check_single_reference(path, where)
+    return reader
 
 
 def _is_intact(path: Path) -> bool:

@@ -93,6 +93,17 @@ def read_nifti(
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
 
 
+def count_nifti_voxels(path: Path, where: str) -> int:
+    """Count the voxels of a NIfTI file. See `formats.count_voxels`."""
+    import nibabel
+
+    check_regular_file(path, where)
+    with silence_pydicom(), suppress(Exception):
+        image: Any = nibabel.load(path)
+        return math.prod(map(int, image.shape))
+    return 0
+
+
 def _read_voxels(image: Any, path: Path) -> Array:
     """Read the voxels of a NIfTI file, verifying the gzip checksum if it is compressed.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar
@@ -22,7 +23,7 @@ from p2pftl.data.patients import hash_pixels
 from p2pftl.data.slice_geometry import PADDING_HU
 from p2pftl.data.stored_scan import Rescanner, StoredScan
 from p2pftl.data.volumes.dicom_series import read_series
-from p2pftl.data.volumes.formats import is_volume_file, read_volume_file
+from p2pftl.data.volumes.formats import count_voxels, is_volume_file, read_volume_file
 from p2pftl.data.volumes.geometry import INDEX_AFFINE, Affine, Array, Geometry
 from p2pftl.data.volumes.grid import allocate_array, find_foreground_box
 from p2pftl.data.volumes.itk_files import list_detached_files
@@ -30,6 +31,8 @@ from p2pftl.data.volumes.pictures import ArrayRow, read_picture
 from p2pftl.data.volumes.scales import OTHER, SHIFTED, guess_intensity_scale
 from p2pftl.data.volumes.signature import compute_volume_signature
 
+# Peak memory of decoding: measured 4.4 for int16, and 19.6 for a volume and a mask of float64.
+BYTES_PER_VOXEL = 20
 MAX_NORMALISED = 32  # z-scores and most masks stay within this of 0, and no CT does
 # Plausible range of a volume's longest side.
 MIN_EXTENT_MM = 3.0
@@ -96,6 +99,16 @@ class VolumeDecoder(PixelDecoder[VolumeFiles, Facts]):
         return repr(
             (frames, item.channel, item.structures, item.mask_places, item.mask_names, item.row)
         )
+
+    def estimate_memory(self, item: VolumeFiles) -> int:
+        """Estimate the peak bytes from the volume's header, because files compress unevenly."""
+        with suppress(DataError):  # `decode` reports the fault
+            if item.slices:
+                header = item.read_first_header()
+                return BYTES_PER_VOXEL * len(item.slices) * header.rows * header.columns
+            if not item.is_picture:
+                return BYTES_PER_VOXEL * count_voxels(item.paths[0], item.where)
+        return 0
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 import p2pftl
@@ -89,3 +91,25 @@ def test_usable_memory_respects_cgroup_limit(
     assert resources.measure_usable_memory() > 10**9
     (tmp_path / file).write_text("5000000\n")
     assert resources.measure_usable_memory() == 5_000_000
+
+
+@pytest.mark.parametrize(
+    ("group", "limit", "stat"),
+    [
+        ("0::/job/step", "job/memory.max", "anon 300\nfile 600\nshmem 50\n"),
+        (
+            "4:memory:/job/step",
+            "memory/job/memory.limit_in_bytes",
+            "rss 9\nshmem 7\ntotal_cache 600\ntotal_rss 300\ntotal_shmem 50\n",
+        ),
+    ],
+)
+def test_free_memory_excludes_what_the_cgroup_uses_except_cached_files(
+    group: str, limit: str, stat: str, groups: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=2000))
+    write(groups / "list", group)
+    write((groups / limit).with_name("memory.stat"), stat)
+    for allowed, free in (("max", 2000), ("9000", 2000), ("1000", 650), ("100", 0)):
+        write(groups / limit, allowed)
+        assert resources.measure_free_memory() == free
