@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import json
 import math
 import shutil
 from collections import Counter
@@ -181,32 +180,23 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def reads(cache: Path, monkeypatch: pytest.MonkeyPatch) -> Counter[Path]:
-    """How often the voxels of each NIfTI file are read."""
+    """How often the voxels of each NIfTI file are read, once the layout has been recognised."""
     counts = Counter[Path]()
     read_nifti = formats.read_nifti
+    keep_originals = Volumes.keep_originals
 
     def count_and_read(path: Path, *arguments: Any) -> Any:
         counts[path] += 1
         return read_nifti(path, *arguments)
 
+    def start_counting(source: Volumes) -> Any:
+        counts.clear()
+        return keep_originals(source)
+
+    monkeypatch.setattr(Volumes, "keep_originals", start_counting)
     monkeypatch.setattr(formats, "read_nifti", count_and_read)
     monkeypatch.setattr(decode_cache, "SERIAL_SECONDS", math.inf)  # workers would not count
     return counts
-
-
-def make_nnunet_starter(folder: Path, **look: Any) -> Any:
-    """Write a layout that is recognised without reading the voxels of a sample of files."""
-    data = folder / "data"
-    for number in range(CASES):
-        write_case(folder, number, **look)
-    for file in list((data / "images").iterdir()):
-        file.rename(file.with_name(f"{file.stem}_0000.nii"))
-    (data / "images").rename(data / "imagesTr")
-    (data / "masks").rename(data / "labelsTr")
-    labels = {"background": 0, "nodule": 1}
-    description = {"channel_names": {"0": "CT"}, "labels": labels, "file_ending": ".nii"}
-    (data / "dataset.json").write_text(json.dumps(description))
-    return load_starter(folder)
 
 
 def describe_cases(source: Volumes) -> list[Any]:
@@ -224,7 +214,7 @@ def list_decoders(cache: Path) -> list[str]:
 def test_starter_and_plan_together_read_each_volume_once(
     tmp_path: Path, cache: Path, reads: Counter[Path]
 ) -> None:
-    scenario = make_nnunet_starter(tmp_path, size=320, side=80)
+    scenario = make_starter(tmp_path, slice_mm=5, body_axes=(0, 2, 1))  # needs no backbone
     before_plan = {path: path.stat().st_ino for path in cache.glob("decoded/*/Case*/*")}
     compile_plan(scenario)
     cached = describe_cases(scenario.data.source)
@@ -237,9 +227,8 @@ def test_starter_and_plan_together_read_each_volume_once(
 def test_starter_is_the_same_if_the_disk_holds_only_some_originals(
     tmp_path: Path, cache: Path, reads: Counter[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    expected = make_nnunet_starter(tmp_path, size=96)
+    expected = make_starter(tmp_path, size=96)
     shutil.rmtree(cache)
-    reads.clear()
     disk = 4 * 3.5 * (96 * 96 * 6 * 2)  # a quarter of it holds three volumes
 
     def measure_disk(_: Path) -> SimpleNamespace:
@@ -247,7 +236,7 @@ def test_starter_is_the_same_if_the_disk_holds_only_some_originals(
 
     monkeypatch.setattr(shutil, "disk_usage", measure_disk)
     assert load_starter(tmp_path) == expected
-    counts = [count for path, count in reads.items() if path.parent.name == "imagesTr"]
+    counts = [count for path, count in reads.items() if path.parent.name == "images"]
     assert counts.count(1) == 3
 
 
