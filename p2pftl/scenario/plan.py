@@ -272,7 +272,8 @@ class Plan(Federation):
         if data.source.reads_colour:
             facts["is_colour"] = True
         if self.catalogue.group != "patient":
-            facts["group"] = self.catalogue.group
+            is_by_volume = self.catalogue.group == "image" and data.source.has_volumes
+            facts["group"] = "volume" if is_by_volume else self.catalogue.group
         if self.label_unit != "image":
             facts["unit"] = self.label_unit
             facts["cases"] = len(self.list_cases(samples))

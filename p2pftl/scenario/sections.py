@@ -51,8 +51,8 @@ class DataSection:
             the run's `seed`. Set it to keep the data while weights and batches vary
         per_patient: whether each patient is read and assigned alone, as `privacy` always does.
             Set it to give a run without privacy the patients and the split of a private run
-        one_image_per_patient: declares that each image is of another patient, for data that name
-            none. Without patients, groups or this key, no method is called better than another
+        one_image_per_patient: declares that each image or volume is of another patient, for data
+            that name none. Without patients, groups or this key, no method is called better
     """
 
     source: DataSource

@@ -60,6 +60,8 @@ def write_starter(file: Path, data: Path) -> Document:
     if table:
         starter["data"]["manifest"] = str(table.resolve())
     starter["data"]["seed"] = starter["seed"]
+    if not starter["data"].get("pictures"):  # OpenKBP has one scan of each patient
+        starter["data"]["one_image_per_patient"] = True
     return starter | {"local_baseline": False, "evaluate": {"every": starter["rounds"]}}
 
 

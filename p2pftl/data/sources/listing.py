@@ -273,10 +273,10 @@ def _identify_item(item: ListedItem) -> SampleIdentity:
     return replace(identity, signature=item.signature, given_ids=given_ids)
 
 
-def explain_missing_patients(advice: str) -> DataWarning:
-    """Return a warning that the data are split by image, because patient ids are missing."""
+def explain_missing_patients(advice: str, unit: str = "images") -> DataWarning:
+    """Return a warning that single images or volumes are split, as patient ids are missing."""
     return DataWarning(
         codes.PATIENT_IDENTITY,
-        f"{NO_PATIENTS_NAMED}, so single images are split; if a patient has several images,"
+        f"{NO_PATIENTS_NAMED}, so single {unit} are split; if a patient has several {unit},"
         f" scores are optimistic: {advice}",
     )

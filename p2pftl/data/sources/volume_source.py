@@ -27,6 +27,7 @@ from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.listing import (
     ListedItem,
     Listing,
+    explain_missing_patients,
 )
 from p2pftl.data.stored_scan import StoredScan
 from p2pftl.data.volumes.dicom_series import make_files_changed_error
@@ -122,12 +123,17 @@ def build_volume_listing(
     finder: VolumeFinder,
     are_named: bool,
     source: VolumeSource,
+    *,
+    has_gaps: bool = False,
 ) -> Listing:
     """Add the facts of the DICOM headers to the items of a volume data source, and list them.
+
+    A folder or a DICOM series is a patient. A single file is not, unless a table names its patient.
 
     Args:
         volumes: the files of each item, as `finder` has found them
         are_named: whether a table names the patients, in which case PatientID is ignored
+        has_gaps: whether some lines of that table name no patient
     """
     headers = {k: finder.get_slices(own)[0].header for k, own in enumerate(volumes) if own.slices}
     for k, header in headers.items():
@@ -147,6 +153,12 @@ def build_volume_listing(
         items[k].lacks_patient_id = is_placeholder_id(unnamed[k].patient)
     finder.notes.findings += summarize_skip_reasons(guesses, len(items), "volumes")
     finder.notes.totals[finder.unit] = finder.volume_count
+    has_single_files = any(item.file == own.file for item, own in zip(items, volumes, strict=True))
+    lacks_patients = has_single_files and (has_gaps or not are_named)
+    if lacks_patients:
+        is_archive = all(own.row for own in volumes)
+        advice = "add an array train_patients" if is_archive else "fill a table's column patient"
+        finder.notes.findings.append(explain_missing_patients(advice, finder.unit))
     return Listing(
         items,
         finder.notes,
@@ -155,5 +167,6 @@ def build_volume_listing(
         names_patients=are_named,
         dicom_ids={header.patient for header in headers.values()},
         doubts=finder.list_doubts(),
-        input_facts={"scale": finder.scale},
+        group="image" if lacks_patients else "patient",
+        input_facts={} if source.is_grey else {"scale": finder.scale},
     )

@@ -26,7 +26,7 @@ from p2pftl.data.patients import name_patient_by_path
 from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.layouts.image_folder import is_image, normalise_path
 from p2pftl.data.sources.layouts.picture_cases import list_picture_cases
-from p2pftl.data.sources.listing import ListedItem, Listing, explain_missing_patients
+from p2pftl.data.sources.listing import ListedItem, Listing
 from p2pftl.data.sources.name_groups import NameGroupedSource
 from p2pftl.data.sources.volume_source import (
     Spacing,
@@ -258,13 +258,11 @@ class Volumes(VolumeSource, NameGroupedSource):
         )
         make_sample = partial(_CaseSample, decoder=decoder, nested={})
         items = [self._make_item(own, make_sample, are_named) for own in cases]
-        found = build_volume_listing(items, volumes, finder, are_named, self)
+        found = build_volume_listing(
+            items, volumes, finder, are_named, self, has_gaps=listing.has_unnamed_lines
+        )
         if self.pictures:
             self._check_grey_range(cases)
-            found = replace(found, input_facts={}, group="patient" if are_named else "image")
-        if found.group == "image":
-            advice = "name the patients in a table image,mask,patient, or an array train_patients"
-            finder.notes.findings.append(explain_missing_patients(advice))
         style = declare_mask_style(patterns, listing.labels)
         if not self.independent_patients:  # with privacy, the card must not depend on any mask
             style = _observe_mask_style(cases, style)

@@ -421,6 +421,7 @@ def _list_totalsegmentator_cases(
     return CaseList(
         tuple(cases.values()),
         findings=tuple(warnings),
+        names_patients=True,
         # An absent structure has an empty mask. A missing file leaves the structure unknown.
         complete=all(own == structures for own in masks_by_case),
         structures=tuple(sorted(structures)),

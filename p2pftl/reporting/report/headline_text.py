@@ -99,7 +99,7 @@ def format_gain_title(baseline: str, metric: Metric) -> str:
 
 def describe_scope(headline: Headline, state: RunState) -> str:
     """Describe which models and which patients the run's main score is based on."""
-    patients = "patients" if state.facts.split_unit == "patient" else "images"
+    patients = state.facts.tested_units
     site = "honest site" if state.attackers else "site"
     if state.site:
         model = "the model" if state.hosts_single_twin else "each twin's model"

@@ -171,7 +171,7 @@ class RunRecord:
     @property
     def test_set(self) -> str:
         """A phrase that names the test set of each twin's scores in the event log."""
-        cases = "patients" if self.facts.split_unit == "patient" else "images"
+        cases = self.facts.tested_units
         if self.facts.has_domains:
             return f"its own test {cases}"
         return f"this site's test {cases}" if self.site else f"the test {cases} of all sites"

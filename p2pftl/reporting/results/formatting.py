@@ -100,7 +100,7 @@ def format_setting(value: object) -> str:
 
 
 def get_split_unit(data: DatasetInfo) -> str:
-    """Return the unit by which the data were split: "patient", "group", "block" or "image"."""
+    """Return the unit by which the data were split, see `PlanFacts.split_unit`."""
     return str(data.get("group", "patient"))
 
 

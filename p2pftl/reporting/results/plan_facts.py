@@ -127,8 +127,18 @@ class PlanInfo:
 
     @property
     def split_unit(self) -> str:
-        """The unit by which the data are split: "patient", "group", "block" or "image"."""
+        """The unit of the split: "patient", "group", "block", "image" or "volume"."""
         return self.data.get("group", "patient")
+
+    @property
+    def has_groups(self) -> bool:
+        """Whether patients, groups or blocks are split, and not single images or volumes."""
+        return self.split_unit not in ("image", "volume")
+
+    @property
+    def tested_units(self) -> str:
+        """What a headline calls the members of a test set: "patients", "volumes" or "images"."""
+        return f"{self.split_unit}s" if self.split_unit in ("patient", "volume") else "images"
 
     @property
     def unit(self) -> str:

@@ -10,11 +10,13 @@ from typing import Any
 import numpy as np
 import pytest
 from pydicom import dcmread
+from typer.testing import CliRunner
 
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from tests.support.cli.app import app
 from tests.support.data.ct_volume import (
     SECRET,
     make_volume,
@@ -143,7 +145,7 @@ def test_labelled_volumes_source_rejects_or_skips_single_slice_series(tmp_path: 
     with pytest.raises(DataError, match=r"E341.*labels.csv:2.*broken: skip") as refusal:
         make_source(tmp_path, table).list_samples({}, 0)
     assert SECRET not in str(refusal.value)
-    (note,) = make_source(tmp_path, table, broken="skip").list_samples({}, 0).notes
+    note, _ = make_source(tmp_path, table, broken="skip").list_samples({}, 0).notes
     assert note.startswith("E341 1 of 7 slices ")
 
 
@@ -221,3 +223,19 @@ def test_labelled_volumes_scenario_rejects_incompatible_models_and_tasks(
 ) -> None:
     with pytest.raises(ScenarioError, match=r"E128.* volumes"):
         load_scenario(write_scenario(tmp_path, scenario, **changes))
+
+
+@pytest.mark.slow
+def test_run_and_evaluation_say_that_each_volume_counted_as_a_patient(
+    scenario: dict[str, Any], tmp_path: Path
+) -> None:
+    file = write_scenario(tmp_path, scenario, rounds=1)
+    ran = run_locally(file, out=tmp_path / "run")
+    assert "not split by patient" in " ".join(ran.out.split())
+    assert "single volumes were split" in (tmp_path / "run/report.html").read_text()
+    model = tmp_path / "run/models/ct-01.safetensors"
+    page = tmp_path / "evaluation.html"
+    CliRunner().invoke(app, ["evaluate", str(model), str(file), "--out", str(page)])
+    assert "each volume counts as one" in page.read_text()
+    declared = compile_plan(load_scenario(file, ["data.one_image_per_patient=true"]))
+    assert (declared.catalogue.group, declared.catalogue.notes) == ("patient", ())

@@ -97,7 +97,7 @@ def test_valid_masks_produce_no_warnings(tmp_path: Path) -> None:
 def test_structure_missing_from_nnunet_label_map_counts_as_absent(tmp_path: Path) -> None:
     write_nnunet(tmp_path, LABELS, np.minimum(LABELS, 1), LABELS * 0)
     read = Read(tmp_path, {})
-    assert read.catalogue.notes == ()
+    assert [note[:4] for note in read.catalogue.notes] == ["E306"]  # nnU-Net names no patients
     scores = read.score(LABELS, LABELS, LABELS * 0)
     assert scores["dice_by_patient"]["lesion"] == [1, 0, None]
     assert scores["false_positives_by_structure"]["lesion"] == pytest.approx(1 / 3)
@@ -218,7 +218,8 @@ def test_nnunet_reader_accepts_numbered_case_names_and_reports_orphan_labels(
         write_image(tmp_path / f"labelsTr/amos_{k:04d}.nii.gz", LABELS)
     (tmp_path / "imagesTr/Thumbs.db").touch()
     read = Read(tmp_path, {})
-    assert (len(read.cohort), [note[:11] for note in read.catalogue.notes]) == (3, ["E341 1 of 4"])
+    assert len(read.cohort) == 3
+    assert [note[:11] for note in read.catalogue.notes] == ["E341 1 of 4", "E306 no pat"]
 
 
 def test_reoriented_duplicate_volume_counts_as_same_patient(tmp_path: Path) -> None:

@@ -124,7 +124,7 @@ class RunResult:
         confounding: how far the site explains the labels and the predictions
         site_score_sums: the result of `sum_scores_by_site`, by site name
         missed_rounds: number of rounds that twins missed, by twin and cause
-        group: unit that the data split keeps together: "patient", "group", "block" or "image"
+        group: unit that the data split keeps together, see `PlanFacts.split_unit`
         unit: unit that is scored and that `test_images` counts, such as "image" or "study"
         fold_values: the `values` of each fold of a cross-validation; otherwise empty
         headline: the metric of the run's headline

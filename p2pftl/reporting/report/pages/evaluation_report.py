@@ -102,9 +102,8 @@ def _count_data(run: RunRecord) -> str:
     text = format_count(data["images"], "volume" if data["are_volumes"] else "image")
     if run.unit not in ("image", "patient"):
         text += f" in {format_count(data['cases'], run.unit)}"
-    group = run.facts.split_unit
-    if group != "image":
-        text += f" of {format_count(data['patients'], group)}"
+    if run.facts.has_groups:
+        text += f" of {format_count(data['patients'], run.facts.split_unit)}"
     return text
 
 
@@ -145,7 +144,10 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
     elif run.summary["model"]["synthetic"]:
         yield "The model was trained on synthetic images."
     if data["group"] != "patient":
-        yield "The data name no patients, so the intervals may be too narrow."
+        yield (
+            f"The data name no patients, so each {data['group']} counts as one, and the intervals"
+            " may be too narrow."
+        )
     if data["patients"] < FEW_TEST_PATIENTS:
         yield f"With {format_count(data['patients'], data['group'])} the figures are uncertain."
     yield from map(format_sentence, run.summary["caveats"])
@@ -157,7 +159,7 @@ def _tabulate_task(run: RunRecord) -> dict[str, list[Table]]:
     entry = run.summary["evaluation"]
     metrics = [*run.metrics]
     counts = {"patients": pluralize(run.facts.split_unit), "cases": pluralize(_name_cases(run))}
-    if run.facts.split_unit in ("image", run.unit):
+    if not run.facts.has_groups or run.facts.split_unit == run.unit:
         del counts["patients"]
     rows = [[one.title, performance.make_cell(entry["scores"][one.key], one)] for one in metrics]
     by_part = [one for one in metrics if any(own[one.key] for own in entry["parts"].values())]

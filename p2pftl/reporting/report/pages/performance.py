@@ -94,7 +94,7 @@ def tabulate_subgroups(run: RunRecord) -> Iterator[Table]:
 
     Tables of unknown attributes have no rows.
     """
-    has_patients = run.facts.split_unit != "image"
+    has_patients = run.facts.has_groups
     counted = [f">{run.facts.split_unit}s"] if has_patients else []
     columns = run.classifier.get("columns", {})
     for kind in dict.fromkeys(("site", "scanner", "vendor", "kernel", *columns)):

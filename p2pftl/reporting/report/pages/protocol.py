@@ -219,7 +219,7 @@ def tabulate_settings(run: RunRecord) -> tuple[Table, Table]:
         f"data {replace_patient_noun(key, facts.split_unit)}": value
         for key, value in facts.data.items()
         if key not in _UNLISTED_DATA_FACTS
-        and (key, facts.split_unit) != ("patients", "image")
+        and (key != "patients" or facts.has_groups)
         and not (run.site and (key == "split" or not summary["twins"]))
     }
     # A closed-form head is not trained or averaged, so the settings for that do not apply.

@@ -82,9 +82,7 @@ def tabulate_data(run: RunRecord) -> Table:
     for key in scanner_keys:
         values = [twin.scanner.get(key) for twin in twins]
         columns[_SCANNER_COLUMNS[key]] = [f"{v:g}" if isinstance(v, float) else v for v in values]
-    columns[f">{run.facts.split_unit}s"] = [
-        run.facts.split_unit != "image" and one.patients for one in twins
-    ]
+    columns[f">{run.facts.split_unit}s"] = [run.facts.has_groups and one.patients for one in twins]
     columns[">train"] = [twin.train for twin in twins]
     columns[">validation"] = [twin.validation for twin in twins]
     # A common test set is counted once, so that nobody adds up its size over the twins.

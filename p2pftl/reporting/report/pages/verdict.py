@@ -286,15 +286,15 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
             " inflate the scores."
         )
     elif group != "patient":
-        unit = "blocks of neighbouring files" if group == "block" else "single images"
+        unit = "blocks of neighbouring files" if group == "block" else f"single {group}s"
         yield (
             f"The data have no patient IDs, so {unit} were split. A patient may be in both"
             " the training and the test set, which would inflate the scores."
         )
         if not run.site:
             yield (
-                "For a verdict, name the patients in a table or by data.group_pattern, or declare"
-                " data.one_image_per_patient."
+                "For a verdict, name the patients in a table. If each patient has only one image"
+                " or volume, declare data.one_image_per_patient."
             )
     if test and 0 < test["patients"] < FEW_TEST_PATIENTS:
         yield f"With {format_count(test['patients'], f'test {group}')}, the scores are uncertain."

@@ -199,8 +199,9 @@ def _describe_data(facts: PlanInfo) -> str:
         if facts.has_domains
         else f"split {data['split']}"
     )
-    groups = "" if facts.split_unit == "image" else f"{data['patients']} {facts.split_unit}s, "
-    text = f"{data['use']} ({synthetic}{groups}{data['images']} images), {split}"
+    groups = f"{data['patients']} {facts.split_unit}s, " if facts.has_groups else ""
+    unit = "volumes" if facts.split_unit == "volume" else "images"
+    text = f"{data['use']} ({synthetic}{groups}{data['images']} {unit}), {split}"
     if data.get("is_colour"):
         return f"{text}, in colour"
     can_be_colour = data["use"] in ("images", "npz", "medmnist", "coco_boxes", "domains")
