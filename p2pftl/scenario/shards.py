@@ -11,6 +11,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.holdout.private_shards import draw_shards_independently
 from p2pftl.data.holdout.shards import split_into_shards
+from p2pftl.data.holdout.stated_places import separate_by_stated_place
 from p2pftl.data.sources.domains import make_twin_shards, read_patients_alone
 from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
 from p2pftl.scenario.schema import Scenario
@@ -24,6 +25,9 @@ def list_scenario_samples(
     if scenario.treats_patients_alone:
         source = read_patients_alone(source)
     catalogue = source.list_samples(scanners, scenario.data_seed)
+    if not scenario.treats_patients_alone:  # otherwise no patients were merged
+        unit = "volumes" if source.has_volumes else "images"
+        catalogue = separate_by_stated_place(catalogue, scenario.data.split, unit)
     return replace(catalogue, has_background=source.has_boxes)
 
 

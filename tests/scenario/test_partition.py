@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import re
 import shutil
 from pathlib import Path
@@ -95,14 +96,13 @@ def test_cross_validation_keeps_twin_assignment_of_saved_data_partition(tmp_path
 @pytest.mark.parametrize(
     ("pattern", "replacement", "code"),
     [
-        (",train", ",test", "E306"),
         (",train", ",later", "E334"),
         ("ct-01", "ct-09", "E334"),
         (",ill,", ",normal,", "E334"),
         (r"\.png", ".jpg", "E334"),
         (r"ill/.*\n", "", "E334"),
     ],
-    ids=["divided patient", "split", "twin", "label", "unknown image", "missing image"],
+    ids=["split", "twin", "label", "unknown image", "missing image"],
 )
 @pytest.mark.slow_after_first
 def test_saved_data_partition_that_does_not_match_the_data_is_refused(
@@ -125,3 +125,63 @@ def test_plan_command_writes_owner_only_partition_file_and_never_overwrites_it(
     assert CliRunner().invoke(app, [*command, "--seed", "2"]).exit_code == 2
     assert file.read_text() == build(scenario).tabulate_partition()
     assert file.stat().st_mode & 0o077 == 0
+
+
+def write_copies(folder: Path, patients: str, *, noise: int = 2) -> Path:
+    """Write 24 pictures of the sites a and b. Picture 1, at b, is a copy of picture 0, at a."""
+    generator = np.random.default_rng(0)
+    pixels = generator.integers(20, 230, (24, 16, 16)).repeat(4, 1).repeat(4, 2)
+    pixels[1] = pixels[0] + generator.integers(0, noise + 1, (64, 64))
+    lines = ["file,label,patient,site"]
+    for k, image in enumerate(pixels):
+        Image.fromarray(image.astype(np.uint8)).save(folder / f"{k}.png")
+        patient = {"none": "", "each": f"p{k}", "pairs": f"p{k // 2}"}[patients]
+        lines.append(f"{k}.png,{k // 2 % 2},{patient},{'ab'[k % 2]}")
+    (folder / "labels.csv").write_text("\n".join(lines))
+    scenario = folder / "scenario.yaml"
+    scenario.write_text(
+        "rounds: 1\ntopology: {use: complete, names: [a, b]}\n"
+        "data: {use: images, manifest: labels.csv, size: 16}\n"
+    )
+    return scenario
+
+
+def tabulate_copies(twin: str, part: str) -> str:
+    """Return a partition for `write_copies` that gives picture 1 this twin and part."""
+    lines = [f"{k}.png,{'ab'[k // 4 % 2]},{'train' if k < 16 else 'test'}" for k in range(24)]
+    lines[1] = f"1.png,{twin},{part}"
+    return "\n".join(["file,twin,split", *lines])
+
+
+def find_places(federation: Federation) -> dict[str, tuple[str, str]]:
+    rows = csv.DictReader(federation.tabulate_partition().splitlines())
+    return {row["file"]: (row["twin"], row["split"]) for row in rows}
+
+
+@pytest.mark.parametrize(("patients", "noise"), [("each", 2), ("none", 2), ("none", 0)])
+@pytest.mark.parametrize("place", [("a", "test"), ("b", "train"), ("a", "train"), ("", "unused")])
+def test_partition_that_separates_copies_is_used_with_a_note(
+    tmp_path: Path, patients: str, noise: int, place: tuple[str, str]
+) -> None:
+    scenario = write_copies(tmp_path, patients, noise=noise)
+    federation = build_from_table(scenario, tabulate_copies(*place))
+    places = find_places(federation)
+    assert (places["0.png"], places["1.png"]) == (("a", "train"), place)
+    is_noted = any(re.match("E305 2 of 24 .*optimistic", one) for one in federation.catalogue.notes)
+    assert is_noted == (place in (("a", "test"), ("b", "train")))
+
+
+def test_partition_that_divides_a_named_patient_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="E306"):
+        build_from_table(write_copies(tmp_path, "pairs"), tabulate_copies("a", "test"))
+
+
+@pytest.mark.parametrize("folds", [(), ("data.folds=3",)])
+def test_near_copy_at_another_site_stays_at_its_site(
+    tmp_path: Path, folds: tuple[str, ...]
+) -> None:
+    scenario = write_copies(tmp_path, "each")
+    by_site = build(scenario, "data.split=site", *folds)
+    by_table = build_from_table(scenario, tabulate_copies("b", "train"), *folds)
+    for places in map(find_places, (by_site, by_table)):
+        assert (places["0.png"][0], places["1.png"][0]) == ("a", "b")

@@ -111,7 +111,17 @@ class PartitionTable(PatientSplit):
             )
         return shards
 
+    def read_places(self, samples: Sequence[Sample]) -> dict[Sample, tuple[str, str]]:
+        """Return the twin and the split of each sample that is used, or raise E334."""
+        lines = self._match_lines(samples).items()
+        return {sample: (line.twin, line.part) for sample, line in lines if line.part != UNUSED}
+
     def _read_lines(self, samples: Sequence[Sample], twins: Sequence[str]) -> dict[Sample, _Line]:
+        lines = self._match_lines(samples)
+        self._check_assignments(lines, twins)
+        return {sample: lines[sample] for sample in samples}
+
+    def _match_lines(self, samples: Sequence[Sample]) -> dict[Sample, _Line]:
         """Find each sample's line in the partition table, and check that table and data match."""
         table = read_table(self.path)
         table.require_columns(("file", "twin", "split"), ",".join(COLUMNS))
@@ -131,8 +141,7 @@ class PartitionTable(PatientSplit):
             problem = f"the table has no line for {format_count(len(unlisted), 'image')}"
             fix = "add a line for each; the split unused leaves an image out"
             raise DataError(codes.INVALID_MANIFEST, problem, where=self.path, fix=fix)
-        self._check_assignments(lines, twins)
-        return {sample: lines[sample] for sample in samples}
+        return lines
 
     def _check_assignments(self, lines: Mapping[Sample, _Line], twins: Sequence[str]) -> None:
         used = {sample: line for sample, line in lines.items() if line.part != UNUSED}
@@ -148,7 +157,7 @@ class PartitionTable(PatientSplit):
             if places.setdefault(sample.patient, place) != place:
                 divided.append(line.number)
         problem = "the twin or split differs from an earlier line of the same patient"
-        fix = "keep the images of a patient, and near copies, together"
+        fix = "keep the images of a patient together"
         self._refuse_lines(divided, problem, fix, codes.PATIENT_IDENTITY)
 
     def _refuse_lines(

@@ -28,7 +28,7 @@ _TOO_MANY = (
     "look like near copies of too many others to stay with them in the split; if they show the"
     " same patients, scores are optimistic: name the patients in a table"
 )
-_OTHER_SITE = "have near copies at another site or scanner, and count as one patient with them"
+_OTHER_SITE = "have near copies at another site or scanner"
 _PRIVATE = (
     "have near copies under another patient id. Differential privacy splits and protects each id"
     " separately, so give one person only one id"
