@@ -53,7 +53,9 @@ def write_preview(cohort: Cohort | VolumeCohort, path: Path) -> None:
     images = [np.asarray(_draw_image(cohort, row)) for row in rows]
     if isinstance(cohort, BoxCohort):
         images = [
-            draw_box_frames(image / np.float32(255), [(cohort.boxes[row], TRUE_BOX_RGB)])
+            draw_box_frames(
+                np.asarray(image / 255, np.float32), [(cohort.boxes[row], TRUE_BOX_RGB)]
+            )
             for image, row in zip(images, rows, strict=True)
         ]
     write_report_image(Image.fromarray(np.hstack(images)), path)
@@ -109,7 +111,7 @@ def _draw_case(cohort: Cohort | VolumeCohort, row: int, classes: Sequence[str]) 
     if isinstance(cohort, VolumeCohort):
         level = find_fullest_slice(cohort.masks[row])
         image = draw_contours(cohort, row, level, cohort.masks[row], TILE_SIDE)
-        present = np.flatnonzero(cohort.count_voxels_by_slice(row)[1:].any(1))
+        present = np.flatnonzero(cohort.count_voxels_by_slice(row)[1:].any(1)).tolist()
         caption = [(classes[k], _get_colour(k)) for k in present] or [("no structure", WHITE)]
         return join_images([image, draw_text(caption, TILE_SIDE)], axis=0)
     image = np.asarray(_draw_image(cohort, row).convert("RGB").resize((TILE_SIDE, TILE_SIDE)))
@@ -117,7 +119,7 @@ def _draw_case(cohort: Cohort | VolumeCohort, row: int, classes: Sequence[str]) 
         boxes = cohort.boxes[row] * np.float32(TILE_SIDE / cohort.pixels.shape[-1])
         colours = {kind: _get_colour(kind - 1) for kind in np.unique(cohort.kinds[row])}
         layers = [(boxes[cohort.kinds[row] == kind], rgb) for kind, rgb in colours.items()]
-        image = draw_box_frames(image / np.float32(255), layers)
+        image = draw_box_frames(np.asarray(image / 255, np.float32), layers)
         caption = [(classes[kind], rgb) for kind, rgb in colours.items()] or [("no box", WHITE)]
     elif cohort.targets.size:
         values = ["unknown" if np.isnan(value) else f"{value:g}" for value in cohort.targets[row]]
