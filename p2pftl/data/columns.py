@@ -100,13 +100,9 @@ class Columns:
         At a live site, a missing subgroup column is only a warning.
 
         Raises:
-            DataError: E334 for a missing column, or a covariate that is the label
+            DataError: E334 for a missing column
         """
         for name in (*self.covariates, *self.subgroups):
-            if name in self.covariates and name.lower() in table.aliases.get("label", ()):
-                problem = f"the column {name} is read as the label, so it cannot be a covariate"
-                fix = "call the column of the classes label"
-                raise DataError(codes.INVALID_MANIFEST, problem, where=f"{table.name}:1", fix=fix)
             if name.lower() in table.columns:
                 continue
             key = "model.covariates" if name in self.covariates else "evaluate.subgroups"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -16,12 +15,12 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_files_and_zip_members
 from p2pftl.data.bags import group_rows
 from p2pftl.data.cells import (
+    normalize_category,
     parse_numbers,
     parse_value,
 )
 from p2pftl.data.column_aliases import (
     SPLIT_NAMES,
-    STANDARD_COLUMNS,
     is_alias,
     simplify_column_name,
 )
@@ -43,6 +42,7 @@ ID_COLUMNS = {
     "patientid": "patient",
 }
 BAG_COLUMNS = ("study", "series")  # the coarser column is used if its labels agree
+ORIGIN_COLUMNS = ("patient", "site", "scanner", "split")
 NOT_IN_TABLE = SkipReason(codes.INVALID_LABEL, "left out: no line of the table names them")
 
 
@@ -56,7 +56,7 @@ class ManifestRow:
         slice_mm: slice thickness in mm, or 0 if not given
         targets: values of the requested target columns, with None for an empty cell
         id: the DICOM id that the row gives instead of a file, or ""
-        bag: value of the column `study` or `series`, or "" if the table has neither
+        bag: normalised value of the column `study` or `series`, or "" if the table has neither
         issuer: value of the column IssuerOfPatientID, or "" if the table has no such column
         covariates, subgroups: see `Sample`
     """
@@ -123,7 +123,8 @@ def read_manifest(
 
     Raises:
         DataError: E301, E307 or E308 if the table cannot be read, E333 for a missing label or
-            value, E353 for a bad covariate, E334 for any other fault in it
+            value, E353 for a bad covariate, E335 for a standard column under another name,
+            E334 for any other fault in it
     """
     return parse_manifest(
         read_table(manifest, allow_ragged=True),
@@ -160,15 +161,22 @@ def parse_manifest(
     required = [key, *columns]
     if has_labels and not columns:
         required.append("label")
+    plain = {simplify_column_name(column): column for column in table.columns}
+    standards = [*ORIGIN_COLUMNS]
+    if allow_ids and "patientid" in plain:  # the headers name the patients, and their institutions
+        standards.remove("patient")
+    if id_field in ("", "patient"):  # `filename,PatientID` may have a line for each file
+        standards.append("file")
+    if "label" in required:
+        standards.append("label")
+    table.refuse_synonyms(standards)
     table.require_columns(required, header)
-    table = drop_unused_aliases(table, required, is_dicom=allow_ids)
-    warnings = [*table.findings, *table.check_aliases(STANDARD_COLUMNS)]
+    warnings = [*table.findings]
     warnings += further.check_table(table, at_site=at_site)
     rows: list[ManifestRow] = []
     # Find the optional columns for bags and for the issuer of a PatientID.
     others = () if id_field else {*table.columns} - {*columns}
     bag_column = next((name for name in BAG_COLUMNS if name in others), "")
-    plain = {simplify_column_name(column): column for column in table.columns}
     issuers = plain.get("issuerofpatientid", "") if id_field == "patient" else ""
     # Parse each line, and leave out the faulty ones.
     collector = notes or WarningCollector("refuse")
@@ -196,7 +204,7 @@ def parse_manifest(
             continue
         if issuers:
             row = replace(row, issuer=simplify_issuer(cells[issuers]))
-        rows.append(replace(row, bag=cells.get(bag_column, "")) if bag_column else row)
+        rows.append(replace(row, bag=normalize_category(cells[bag_column])) if bag_column else row)
     rows = _drop_incomplete_rows(_drop_repeated_rows(rows, collector), collector)
     if notes is None:
         collector.raise_collected_errors()
@@ -224,36 +232,15 @@ def find_id_column(table: Table) -> tuple[str, str]:
     """
     plain = {simplify_column_name(column): column for column in table.columns}
     ids = [(plain[name], id_field) for name, id_field in ID_COLUMNS.items() if name in plain]
-    has_files = "file" in table.columns and "file" not in table.aliases
-    if has_files or not ids:
-        return "file", ""
-    # With `filename,patient_id,label`, a patient can have several lines, one for each file.
-    column, id_field = ids[0]
-    if "file" in table.aliases and id_field == "patient":
-        has_paths = all(re.search(r"[/\\]|\.dcm$", cells["file"]) for _, cells in table.lines)
-        if has_paths and len({cells[column] for _, cells in table.lines}) < len(table.lines):
-            return "file", ""
-    return column, id_field
-
-
-def drop_unused_aliases(table: Table, required: Sequence[str], *, is_dicom: bool) -> Table:
-    """Remove the standard columns that were recognised by an alias, but do not apply."""
-    for standard in ("file", "label"):
-        if standard not in required:
-            table = table.drop_aliased_column(standard)
-    # A copy of PatientID must not override the headers, which also tell institutions apart.
-    if is_dicom and "patientid" in map(simplify_column_name, table.columns):
-        table = table.drop_aliased_column("patient")
-    return table
+    return ids[0] if ids and "file" not in table.columns else ("file", "")
 
 
 def _find_files_of_ragged_lines(table: Table, folder: Path) -> set[Path]:
     """Return the paths on lines with a wrong cell count, which must not get a folder's label."""
-    column = table.columns.index(table.aliases.get("file", ["file"])[0])
     files = set()
     for _, cells in table.ragged_lines:
-        with suppress(DataError, IndexError):
-            files.add(resolve_cell_path(cells[column], folder, table.name))
+        with suppress(DataError, KeyError):
+            files.add(resolve_cell_path(cells["file"], folder, table.name))
     return files
 
 

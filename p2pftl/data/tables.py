@@ -1,7 +1,7 @@
 """Read CSV tables as spreadsheets, R and pandas write them.
 
-Every table of a user is read by `read_table`. The rules for single values are in `cells`, and
-those for column names in `column_aliases`.
+Every table of a user is read by `read_table`. No cell changes how another cell is read. The rules
+for single values are in `cells`.
 """
 
 from __future__ import annotations
@@ -14,33 +14,34 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import find_archive, open_file
-from p2pftl.data.cells import (
-    is_missing,
-    normalize_category,
-    strip_zero_decimals,
-)
-from p2pftl.data.column_aliases import (
-    STANDARD_COLUMNS,
-    find_aliases,
-    simplify_column_name,
-)
+from p2pftl.data.cells import is_missing, strip_zero_decimals
+from p2pftl.data.column_aliases import SPLIT_NAMES, is_alias, simplify_column_name
 from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.files import check_regular_file, translate_os_error
-from p2pftl.data.findings import DataWarning, WarningCollector
+from p2pftl.data.findings import DataWarning, WarningCollector, make_import_error
 
 TABLE_SUFFIXES = (".csv", ".tsv")
 SIZE_CAP = 64 * 2**20  # bytes
 _DELIMITERS = ",;\t|"
-_GROUP_COLUMNS = ("site", "scanner", "study", "series")
 # pandas writes the whole numbers of a column with gaps as 1.0, 2.0, ...
-_CODE_COLUMNS = ("label", "index", "patientid", "accessionnumber", *_GROUP_COLUMNS)
+_CODE_COLUMNS = (
+    "label",
+    "index",
+    "patientid",
+    "accessionnumber",
+    "site",
+    "scanner",
+    "study",
+    "series",
+)
 _UNKNOWN_PATIENTS = ("none", "unknown", "?", "-", ".")
 _SAVE_AGAIN = "save the table as CSV UTF-8"
 
@@ -53,26 +54,21 @@ class GuessedEncodingWarning(DataWarning):
     """A warning that the encoding of a table was guessed."""
 
 
-class PatientAliasWarning(DataWarning):
-    """A warning that a column with another name is read as `patient`."""
-
-
 @dataclass(frozen=True)
 class Table:
     """A parsed CSV table whose first line holds the column names.
 
     Attributes:
-        columns: the column names in lower case, followed by the keys of `aliases`
+        columns: the column names in lower case. A column `image` is also called `file`, unless
+            the table has both.
         lines: line number and cells (by column name) of every line after the header. A missing
             value is "".
         has_decimal_comma: whether 1,5 is read as a number, which is the case if the delimiter is
             not a comma
-        aliases: the result of `find_aliases` for each standard column that was copied from a
-            column with another name
-        ragged_lines: the error and the cells of each line with too few or too many cells. These
-            are not in `lines`, see `read_table`.
-        header: the column names as written, in lower case
-        written: the cells of `lines` as written, by line number
+        ragged_lines: the error and the cells (by column name) of each line with too few or too
+            many cells. These are not in `lines`, see `read_table`.
+        line_break: the error for a quoted cell that spans lines which could be rows of their own,
+            or None. Differential privacy refuses this, because two stray quotes hide patients.
     """
 
     name: str
@@ -80,15 +76,12 @@ class Table:
     lines: tuple[tuple[int, dict[str, str]], ...]
     findings: tuple[DataWarning, ...]
     has_decimal_comma: bool
-    aliases: Mapping[str, Sequence[str]]
-    ragged_lines: tuple[tuple[DataError, Sequence[str]], ...] = ()
-    header: Sequence[str] = ()
-    written: Mapping[int, Sequence[str]] = field(default_factory=dict, repr=False)
+    ragged_lines: tuple[tuple[DataError, Mapping[str, str]], ...] = ()
+    line_break: DataError | None = None
 
-    def select_lines(self, numbers: Iterable[int]) -> Table:
-        """Return the table as it would be read if it had only the header and these lines."""
-        lines = [(number, self.written[number]) for number in sorted(set(numbers))]
-        return _build_table(self.name, self.header, lines, self.has_decimal_comma)
+    def has_values(self, column: str) -> bool:
+        """Return whether the table has this column, with at least one filled cell."""
+        return any(cells.get(column) for _, cells in self.lines)
 
     def record_line_count_and_errors(self, notes: WarningCollector) -> None:
         """Record the number of lines, and an error for each line with a wrong cell count."""
@@ -110,37 +103,25 @@ class Table:
                 problem = f"the table has no column {column}"
                 raise DataError(codes.INVALID_MANIFEST, problem, where=f"{self.name}:1", fix=fix)
 
-    def check_aliases(self, used: Iterable[str]) -> list[DataWarning]:
-        """Return a warning for each `used` standard column that has another name in the table.
+    def refuse_synonyms(self, standards: Iterable[str]) -> None:
+        """Check that no missing standard column is there under another name, such as `hospital`.
 
         Raises:
-            DataError: E334 if several columns could be meant
+            DataError: E335, because a run must neither guess nor ignore such a column
         """
-        warnings = []
-        for standard in filter(self.aliases.__contains__, used):
-            names = self.aliases[standard]
-            if len(names) > 1:
-                problem = (
-                    f"each of the columns {' and '.join(sorted(names))} could be the {standard}"
-                )
-                fix = f"rename the right column to {standard}"
-                raise DataError(codes.INVALID_MANIFEST, problem, where=f"{self.name}:1", fix=fix)
-            kind = PatientAliasWarning if standard == "patient" else DataWarning
-            text = f"the column {names[0] or 'without a name'} is read as {standard}"
-            warnings.append(kind(codes.INVALID_MANIFEST, text))
-        return warnings
-
-    def drop_aliased_column(self, standard: str) -> Table:
-        """Return the table without a standard column, if that was copied from another column."""
-        if standard not in self.aliases:
-            return self
-        columns = tuple(name for name in self.columns if name != standard)
-        lines = tuple((n, {name: cells[name] for name in columns}) for n, cells in self.lines)
-        aliases = {name: found for name, found in self.aliases.items() if name != standard}
-        return replace(self, columns=columns, lines=lines, aliases=aliases)
+        for standard, column in product(standards, self.columns):
+            if standard in self.columns or not is_alias(column, standard):
+                continue
+            values = {cells[column].lower() for _, cells in self.lines} - {""}
+            if standard == "split":  # its synonyms have many other meanings
+                values &= SPLIT_NAMES.keys()
+            if values:
+                problem = f"the table has no column {standard}, but a column {column}"
+                other = f"rename the column to {standard}, or to another name if it is not that"
+                raise make_import_error(problem, f"{self.name}:1", other)
 
 
-def read_table(name: str, *, allow_ragged: bool = False, allow_line_breaks: bool = True) -> Table:
+def read_table(name: str, *, allow_ragged: bool = False) -> Table:
     """Read a table whose cells are separated by commas, semicolons, tabs or vertical bars.
 
     The encoding can be UTF-8, or UTF-16 with a byte order mark. Otherwise Windows-1252 is assumed.
@@ -148,8 +129,6 @@ def read_table(name: str, *, allow_ragged: bool = False, allow_line_breaks: bool
     Args:
         allow_ragged: whether a few lines with too few or too many cells are set aside instead of
             refused. Report them with `Table.record_line_count_and_errors`.
-        allow_line_breaks: whether a quoted cell may span lines that could be rows of their own.
-            Differential privacy forbids this, because two stray quotes would hide patients.
 
     Raises:
         DataError: E301, E307, E308 or E334
@@ -158,7 +137,7 @@ def read_table(name: str, *, allow_ragged: bool = False, allow_line_breaks: bool
     sealed = _select_sealed_lines(raw, name)
     text, warnings = sealed or _decode_text(raw, name)
     text, header, delimiter = _find_header(text)
-    lines = _split_cells(text, delimiter, name, allow_line_breaks=allow_line_breaks)
+    lines, line_break = _split_cells(text, delimiter, name)
     names = [cell.lower() for cell in lines.pop(0)[1]] if lines else []
     if _has_row_names(header, len(names), [cells for _, cells in lines]):
         names.insert(0, "")
@@ -169,27 +148,32 @@ def read_table(name: str, *, allow_ragged: bool = False, allow_line_breaks: bool
     has_open_quote = any(len(cell.splitlines()) > 1 for _, cells in ragged for cell in cells)
     if ragged and (not allow_ragged or len(ragged) >= len(lines) or has_open_quote):
         raise summarize_faults([Fault(error) for error, _ in ragged])
-    table = _build_table(name, names, lines, has_decimal_comma=delimiter != ",")
-    if sealed:  # a deleted line can make the columns ambiguous, which must not stop the others
-        table = replace(table, aliases={key: found[:1] for key, found in table.aliases.items()})
-    return replace(table, findings=warnings, ragged_lines=tuple(ragged))
+    return Table(
+        name,
+        tuple(_name_cells(names, names)),
+        tuple((number, _name_cells(names, cells)) for number, cells in lines),
+        warnings,
+        has_decimal_comma=delimiter != ",",
+        ragged_lines=tuple((error, _name_cells(names, cells)) for error, cells in ragged),
+        line_break=line_break,
+    )
 
 
-def read_independent_lines(name: str, *, allow_ragged: bool = False) -> Table:
-    """Read a table so that no line changes the cells of another. See `read_table` for errors."""
-    table = read_table(name, allow_ragged=allow_ragged, allow_line_breaks=False)
-    empty = dict.fromkeys(table.columns, "")
-    lines = []
-    for number in table.written:
-        ((_, cells),) = table.select_lines([number]).lines
-        lines.append((number, empty | cells))
-    return replace(table, lines=tuple(lines))
+def clean_cell(column: str, cell: str) -> str:
+    """Return a cell as `read_table` does: "" for a missing value, and 7 for the code 7.0."""
+    if column in ("site", "scanner", "twin") and cell == "na":  # a valid name of a twin, like "eu"
+        return cell
+    if is_missing(cell) or (column == "patient" and cell.lower() in _UNKNOWN_PATIENTS):
+        return ""
+    if simplify_column_name(column) in _CODE_COLUMNS:
+        return strip_zero_decimals(cell) or cell
+    return cell
 
 
 def list_written_lines(name: str) -> list[list[str]]:
     """Return the cells of a table's header and lines. Errors are those of `read_table`."""
     text, _, delimiter = _find_header(_decode_text(_read_bytes(name), name)[0])
-    return [cells for _, cells in _split_cells(text, delimiter, name)]
+    return [cells for _, cells in _split_cells(text, delimiter, name)[0]]
 
 
 @contextmanager
@@ -252,35 +236,12 @@ def _find_header(text: str) -> tuple[str, str, str]:
     return text, header, _find_delimiter(header)
 
 
-def _build_table(
-    name: str,
-    names: Sequence[str],
-    lines: Sequence[tuple[int, Sequence[str]]],
-    has_decimal_comma: bool,
-) -> Table:
-    """Add the standard columns that have another name, and clean the cells."""
-    columns = {column: [cells[k] for _, cells in lines] for k, column in enumerate(names)}
-    aliases = {
-        standard: found
-        for standard in STANDARD_COLUMNS
-        if standard not in columns and (found := find_aliases(standard, columns))
-    }
-    columns |= {standard: columns[found[0]] for standard, found in aliases.items()}
-    columns = {column: _clean_column(column, cells) for column, cells in columns.items()}
-    rows = tuple(
-        (number, {column: cells[k] for column, cells in columns.items()})
-        for k, (number, _) in enumerate(lines)
-    )
-    return Table(
-        name,
-        tuple(columns),
-        rows,
-        (),
-        has_decimal_comma,
-        aliases,
-        header=names,
-        written=dict(lines),
-    )
+def _name_cells(names: Sequence[str], cells: Sequence[str]) -> dict[str, str]:
+    """Return the cleaned cells of a line by column name."""
+    named = {name: clean_cell(name, cell) for name, cell in zip(names, cells, strict=False)}
+    if "image" in named:
+        named.setdefault("file", named["image"])
+    return named
 
 
 def _find_delimiter(header: str) -> str:
@@ -319,26 +280,6 @@ def _find_ragged_lines(
             error = DataError(codes.INVALID_MANIFEST, problem, where=f"{name}:{number}", fix=fix)
             ragged.append((error, cells))
     return ragged
-
-
-def _clean_column(column: str, cells: Sequence[str]) -> list[str]:
-    """Empty the cells with missing values, and give each site, scanner or study one spelling."""
-    cleaned = {cell: cell for cell in cells if not _is_missing_in_column(cell, column)}
-    if simplify_column_name(column) in _CODE_COLUMNS:
-        whole = {cell: strip_zero_decimals(cell) or "" for cell in cleaned}
-        if all(whole.values()):
-            cleaned = whole
-    if column in _GROUP_COLUMNS:
-        firsts: dict[str, str] = {}
-        for cell, text in cleaned.items():
-            cleaned[cell] = firsts.setdefault(normalize_category(text), text)
-    return [cleaned.get(cell, "") for cell in cells]
-
-
-def _is_missing_in_column(cell: str, column: str) -> bool:
-    if column in ("site", "scanner", "twin") and cell == "na":  # a valid name of a twin, like "eu"
-        return False
-    return is_missing(cell) or (column == "patient" and cell.lower() in _UNKNOWN_PATIENTS)
 
 
 def _read_bytes(name: str) -> bytes:
@@ -382,9 +323,9 @@ def _decode_line(line: bytes, errors: str) -> str:
 
 
 def _split_cells(
-    text: str, delimiter: str, name: str, *, allow_line_breaks: bool = True
-) -> list[tuple[int, list[str]]]:
-    """Return the line number and the cells of every non-empty CSV line."""
+    text: str, delimiter: str, name: str
+) -> tuple[list[tuple[int, list[str]]], DataError | None]:
+    """Return the line number and the cells of every non-empty CSV line, and `Table.line_break`."""
     if "\0" in text:
         raise DataError(
             codes.INVALID_MANIFEST,
@@ -395,6 +336,7 @@ def _split_cells(
     written = io.StringIO(text, newline="").readlines()
     reader = csv.reader(written, delimiter=delimiter)
     lines: list[tuple[int, list[str]]] = []
+    line_break = None
     start = 0
     with suppress(csv.Error):
         for cells in reader:
@@ -402,11 +344,11 @@ def _split_cells(
                 parts = written[start : reader.line_num]
                 next(csv.reader(parts, delimiter=delimiter, strict=True))
                 header = next((earlier for _, earlier in lines if any(earlier)), [])
-                if not allow_line_breaks and _can_hide_row(parts, delimiter, len(header)):
-                    raise _make_line_break_error(f"{name}:{start + 1}")
+                if not line_break and _can_hide_row(parts, delimiter, len(header)):
+                    line_break = _make_line_break_error(f"{name}:{start + 1}")
             start = reader.line_num
             lines.append((reader.line_num, [cell.strip() for cell in cells]))
-        return [(number, cells) for number, cells in lines if any(cells)]
+        return [(number, cells) for number, cells in lines if any(cells)], line_break
     where = f"{name}:{start + 1}"
     problem = "the table is not well-formed CSV"
     raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix="check the quotes")

@@ -77,7 +77,7 @@ class TopologyFile(TopologyPolicy):
 def _read_edge_table(path: str) -> Iterator[Edge]:
     table = read_table(path)
     table.require_columns(("source", "target"), "source,target,latency")
-    columns = {*table.columns} - {"source", "target", "", *table.aliases}
+    columns = {*table.columns} - {"source", "target", ""}
     for line, cells in table.lines:
         where = f"{path}:{line}"
         if not (cells["source"] and cells["target"]):

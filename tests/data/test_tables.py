@@ -29,11 +29,10 @@ def list_images(root: Path, columns: str, lines: Sequence[str], **keys: Any) -> 
 @pytest.mark.parametrize(
     "text",
     [
-        ",filename,class,patient_id,hospital,mm\n0,a.png,0.0,p,1.0,1.5\n1,b.png,1.0,q,1,NaN",
-        ",label,subject,site,mm\na.png,0,p,1,1.5\nb.png,1,q,01,<NA>",
-        '"file" "label" "Patient.ID" "centre" "mm"\n"1" a.png 0 p 1 1.5\n"2" b.png 1 q 1 NA',
-        "Image;Diagnosis;Patient ID;Site;mm;;\r\na.png;0,0;p;1;1,5;;\r\nb.png;1;q;1;#N/A;;\r\n",
-        "id|path|image|label|class|mrn|site|mm\n1|a.png|a|0|x|p|1|1.5\n2|b.png|b|1|x|q|1|NULL",
+        ",file,label,patient,site,mm\n0,a.png,0.0,p,1.0,1.5\n1,b.png,1.0,q,1,NaN",
+        '"file" "label" "Patient" "site" "mm"\n"1" a.png 0 p 1 1.5\n"2" b.png 1 q 1 NA',
+        "Image;Label;Patient;Site;mm;;\r\na.png;0,0;p;1;1,5;;\r\nb.png;1;q;1;#N/A;;\r\n",
+        "id|file|image|label|class|patient|site|mm\n1|a.png|a|0|x|p|1|1.5\n2|b.png|b|1|x|q|1|NULL",
     ],
 )
 def test_label_tables_in_different_csv_dialects_give_the_same_rows(
@@ -58,13 +57,43 @@ def test_label_table_rows_with_na_as_class_or_patient_are_skipped(tmp_path: Path
     assert [catalogue.classes[s.label] for s in catalogue.samples] == ["None", "mild"]
 
 
-def test_synonymous_label_table_columns_with_conflicting_values_are_an_error(
-    tmp_path: Path,
+@pytest.mark.parametrize(
+    ("header", "standard"),
+    [
+        ("filename,label,note", "file"),
+        ("file,diagnosis,note", "label"),
+        ("file,label,subject", "patient"),
+        ("file,label,Patient ID", "patient"),
+        ("file,label,hospital", "site"),
+        ("file,label,scanner_id", "scanner"),
+        ("file,label,subset", "split"),
+    ],
+)
+def test_standard_column_under_another_name_is_refused(
+    tmp_path: Path, header: str, standard: str
 ) -> None:
-    columns = "label,hospital,centre"
-    error = catch_image_error(lambda: list_images(tmp_path, columns, ["a,x,1", "b,x,2"]), "E334")
-    assert "centre and hospital" in error.problem
-    assert list_images(tmp_path, columns, ["a,xx,1", "b,yy,2"]).samples[0].site == "xx"
+    name = table(tmp_path, f"{header}\na.png,a,test\nb.png,b,lung")
+    error = catch_image_error(lambda: read_manifest(name, None), "E335")
+    assert "p2pftl import" in error.fix
+    assert f"rename the column to {standard}" in error.fix
+
+
+def test_empty_standard_columns_mean_no_columns_and_allow_synonyms(tmp_path: Path) -> None:
+    plain = list_images(tmp_path, "label,part", ["a,lung", "b,liver"])
+    empty = list_images(tmp_path, "label,patient,site,split,subject", ["a,,,,1", "b,,,,1"])
+    assert (empty.samples, empty.group) == (plain.samples, "image")
+
+
+def test_cell_is_read_alike_whatever_the_other_lines_hold(tmp_path: Path) -> None:
+    text = "PatientID,label,site\n7.0,1.0,north\n"
+    alone = read_table(table(tmp_path, text)).lines[-1][1]
+    among = read_table(table(tmp_path, text.replace("\n", "\nx,1.5,NORTH\n", 1))).lines[-1][1]
+    assert alone == among == {"patientid": "7", "label": "1", "site": "north"}
+
+
+def test_spellings_of_a_site_count_as_one_site(tmp_path: Path) -> None:
+    catalogue = list_images(tmp_path, "label,site", ["a,North", "b,north", "a,1", "b,01"])
+    assert [sample.site for sample in catalogue.samples] == ["North", "North", "1", "1"]
 
 
 @pytest.mark.parametrize(
@@ -90,14 +119,13 @@ def test_patient_ids_are_not_normalised_under_differential_privacy(tmp_path: Pat
     assert number_patients(catalogue.samples).tolist() == [0, 1, 2, 1]
     names = tuple(identity.patient[0] for identity in catalogue.identities)
     assert names == make_sample_identity(["007", "8", "7.0", "8"], ()).patient
-    guessed = list_images(tmp_path, "label,subject,site", lines[:2], independent_patients=True)
-    assert str(guessed.objection).startswith("E306")
 
 
 def test_private_table_accepts_line_breaks_that_cannot_hide_a_row(tmp_path: Path) -> None:
     file = tmp_path / "table.csv"
     file.write_text('file,note,patient\na,"one\ntwo, and\nthree",P1\nb,,P2\n')
-    table = read_table(str(file), allow_line_breaks=False)
+    table = read_table(str(file))
+    assert table.line_break is None
     assert [cells["patient"] for _, cells in table.lines] == ["P1", "P2"]
 
 
@@ -114,5 +142,8 @@ def test_private_table_accepts_line_breaks_that_cannot_hide_a_row(tmp_path: Path
 def test_private_table_refuses_line_breaks_that_can_hide_a_row(tmp_path: Path, text: str) -> None:
     file = tmp_path / "table.csv"
     file.write_text(text)
-    with pytest.raises(DataError, match="several lines"):
-        read_table(str(file), allow_ragged=True, allow_line_breaks=False)
+    try:
+        error = read_table(str(file), allow_ragged=True).line_break
+    except DataError as ragged:
+        error = ragged
+    assert str(error).startswith("E334")

@@ -46,12 +46,13 @@ def read_box_table(
     Raises:
         DataError: E334 if a column is missing or a line names no slice; the errors of `read_table`
     """
-    table = read_table(name, allow_line_breaks=not per_patient)
+    table = read_table(name)
+    if per_patient and table.line_break:
+        raise table.line_break
     column, id_field = find_id_column(table)
     if id_field != "instance":  # the other DICOM ids do not identify a slice
         column = "file"
     table.require_columns((column, *EDGES), f"{BOX_TABLE_COLUMNS} (or SOPInstanceUID for file)")
-    table.check_aliases([column])
     folder = Path(root).expanduser().absolute()
     slices: dict[BoxKey, AnnotatedImage] = {}
     for number, cells in table.lines:

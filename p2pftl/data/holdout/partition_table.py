@@ -115,7 +115,6 @@ class PartitionTable(PatientSplit):
         """Find each sample's line in the partition table, and check that table and data match."""
         table = read_table(self.path)
         table.require_columns(("file", "twin", "split"), ",".join(COLUMNS))
-        table.check_aliases(("file", "split"))
         files = _name_files(samples)
         unlisted = {(files[sample], str(sample.index)): sample for sample in samples}
         lines = {}

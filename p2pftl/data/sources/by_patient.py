@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from p2pftl.core import codes
@@ -33,7 +34,7 @@ from p2pftl.data.manifest import Manifest, parse_manifest, resolve_cell_path
 from p2pftl.data.patients import pseudonymize_keys
 from p2pftl.data.sources.listing import ListedItem, Listing
 from p2pftl.data.sources.table_patients import check_one_id_per_person
-from p2pftl.data.tables import GuessedEncodingWarning, PatientAliasWarning, Table
+from p2pftl.data.tables import GuessedEncodingWarning, Table, read_table
 
 PatientReader = Callable[[], Listing]
 """Lists the items of one patient, or raises a `DataError` if the patient has no usable item."""
@@ -58,10 +59,7 @@ def refuse_blocks(block: int | None, key: str = "data.block") -> None:
 def object_to_guessed_table(findings: Iterable[DataWarning]) -> DataError | None:
     """Return E306 for a guess about a whole table that could change the patients' keys."""
     for finding in findings:
-        if isinstance(finding, PatientAliasWarning):
-            guess = finding.problem
-            fix = "rename the column to patient if it names the patients, or else remove it"
-        elif isinstance(finding, GuessedEncodingWarning):
+        if isinstance(finding, GuessedEncodingWarning):
             guess = "the encoding of the table is unknown"
             fix = "save the table as CSV UTF-8"
         else:
@@ -69,6 +67,20 @@ def object_to_guessed_table(findings: Iterable[DataWarning]) -> DataError | None
         problem = f"{guess}, but differential privacy must not rely on a guess"
         return DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
     return None
+
+
+def read_private_table(name: str) -> Table:
+    """Read a table, and refuse a line break that could hide patients."""
+    table = read_table(name, allow_ragged=True)
+    if table.line_break:
+        raise table.line_break
+    return table
+
+
+def keep_lines(table: Table, numbers: Iterable[int]) -> Table:
+    """Return the table with only these lines."""
+    cells = dict(table.lines)
+    return replace(table, lines=tuple((n, cells[n]) for n in sorted(numbers)), ragged_lines=())
 
 
 def locate_lines(table: Table, root: Path) -> dict[int, Path]:
@@ -92,9 +104,9 @@ def divide_table(
     lines = defaultdict(list)
     for number, path in locate_lines(table, root).items():
         own = cells[number]
-        key = own["patient"] if "patient" in own else find_key(path, own)
+        key = own["patient"] if table.has_values("patient") else find_key(path, own)
         lines[key].append(number)
-    return {key: table.select_lines(numbers) for key, numbers in lines.items() if key}
+    return {key: keep_lines(table, numbers) for key, numbers in lines.items() if key}
 
 
 def parse_patient_table(

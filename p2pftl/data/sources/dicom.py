@@ -57,7 +57,7 @@ from p2pftl.data.sources.listing import (
     Listing,
 )
 from p2pftl.data.stored_scan import Rescanner
-from p2pftl.data.tables import Table, read_table
+from p2pftl.data.tables import Table
 
 LESION_CLASSES = ("no lesion", "lesion")
 _IDS = attrgetter("header.patient", "header.study", "header.series", "header.instance")
@@ -148,7 +148,7 @@ class Dicom(DicomSource, FileSource):
         by_patient.refuse_blocks(self.block)
         table = None
         if self.manifest:
-            table = read_table(self.manifest, allow_ragged=True, allow_line_breaks=False)
+            table = by_patient.read_private_table(self.manifest)
         boxed = self._read_annotations()
         patients = divide_slices(self.path, table, self._make_patient_reader(FolderReader))
         readers: dict[str, by_patient.PatientReader | DataError] = {}
@@ -157,7 +157,7 @@ class Dicom(DicomSource, FileSource):
                 readers[key] = own
                 continue
             paths = [*dict.fromkeys(entry.file.path for entry in own.slices)]
-            lines = table.select_lines(own.lines) if table else None
+            lines = by_patient.keep_lines(table, own.lines) if table else None
             places = _collect_box_keys(own.slices) if boxed else set()
             places |= {(name, None) for name, _ in places}
             boxes = {place: boxed[place] for place in places if place in boxed}

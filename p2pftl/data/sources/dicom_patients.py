@@ -13,7 +13,7 @@ from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cells import normalize_id
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patient_alone
-from p2pftl.data.manifest import drop_unused_aliases, find_id_column, list_table_paths
+from p2pftl.data.manifest import find_id_column, list_table_paths
 from p2pftl.data.sources.by_patient import locate_lines
 from p2pftl.data.tables import Table
 
@@ -38,7 +38,7 @@ def divide_slices(
         for entry in _read_headers(list_table_paths(root), reader):
             patients[_find_key(entry)].slices.append(entry)
         return patients
-    cells = dict(drop_unused_aliases(table, (), is_dicom=True).lines)
+    cells = dict(table.lines)
     matches = [*_match_lines(root, table, reader)]
     ambiguous = set()
     if find_id_column(table)[1]:
@@ -49,12 +49,6 @@ def divide_slices(
         if key and number not in ambiguous:
             patients[key].slices.append(entry)
             patients[key].lines.add(number)
-    if "file" in table.aliases and find_id_column(table.select_lines(()))[1] == "patient":
-        # `find_id_column` compares the lines to choose between these two columns.
-        problem = "each line may label a file or a whole patient, and privacy must not guess which"
-        fix = "rename the column of the file names to file, or remove it"
-        error = DataError(codes.PATIENT_IDENTITY, problem, where=f"{table.name}:1", fix=fix)
-        return {**patients, "": error}
     if not ambiguous:
         return patients
     problem = "several patients have the id in this line, so it belongs to none of them"

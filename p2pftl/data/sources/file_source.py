@@ -37,6 +37,7 @@ from p2pftl.data.sources.listing import (
     group_into_bags,
     pseudonymize_patients,
     unify_label_spellings,
+    unify_site_spellings,
 )
 from p2pftl.data.sources.table_patients import unify_patient_ids
 
@@ -150,6 +151,7 @@ class FileSource(SiteSource):
             own.items = [item for item in declared if item.class_name in classes]
             for item in own.items:
                 item.label = classes.index(item.class_name)
+        unify_site_spellings(own.items)
         self._resolve_copies(own)
         own.items = keep_one_split_per_patient(own.items, notes, own.unit)
         own.notes = WarningCollector()  # the survey gives the warnings of the next step
@@ -167,6 +169,7 @@ class FileSource(SiteSource):
     def _unify_names(self, listing: Listing) -> None:
         """Give each patient and each class one name, and drop the undeclared classes."""
         notes = listing.notes
+        unify_site_spellings(listing.items)
         if listing.names_patients:
             unify_patient_ids(
                 listing.items,

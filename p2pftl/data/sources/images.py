@@ -87,7 +87,7 @@ from p2pftl.data.sources.listing import (
 )
 from p2pftl.data.sources.name_groups import NameGroupedSource
 from p2pftl.data.stored_scan import PixelSize, Rescanner, StoredScan
-from p2pftl.data.tables import Table, read_table
+from p2pftl.data.tables import Table
 
 MIN_GREY_LEVELS = 48  # out of 256, that 16-bit images must keep after conversion
 _OTHER_FORMAT = SkipReason(codes.UNREADABLE_IMAGE, "left out: not a supported image format")
@@ -203,7 +203,7 @@ class Images(FileSource, NameGroupedSource):
         by_patient.refuse_blocks(self.block)
         root = self._root
         if self.manifest:
-            table = read_table(self.manifest, allow_ragged=True, allow_line_breaks=False)
+            table = by_patient.read_private_table(self.manifest)
             tables = by_patient.divide_table(table, root, _find_key_of_unnamed_line)
             return {
                 key: partial(self._read_patient_table, own, classes) for key, own in tables.items()

@@ -32,7 +32,7 @@ from p2pftl.data.sources.volume_source import (
     object_to_mixed_folders,
 )
 from p2pftl.data.stored_scan import Rescanner
-from p2pftl.data.tables import Table, read_table
+from p2pftl.data.tables import Table
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_foreground_box, resample_image
 from p2pftl.data.volumes.volume_finder import VOLUME_FILE, VolumeFinder
@@ -143,7 +143,7 @@ class LabelledVolumes(VolumeSource):
     def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
         """Divide the lines of the table by their column `patient`, PatientID or path."""
         root = Path(self.path or Path(self.manifest).parent).expanduser()
-        table = read_table(self.manifest, allow_ragged=True, allow_line_breaks=False)
+        table = by_patient.read_private_table(self.manifest)
         tables = by_patient.divide_table(table, root, lambda path, _: self._find_patient_key(path))
         readers = {key: partial(self._read_patient, own) for key, own in tables.items()}
         return object_to_mixed_folders(readers)

@@ -10,6 +10,7 @@ from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.data.bags import BagMembership, Unit, encode_keys_as_integers, group_rows
+from p2pftl.data.cells import normalize_category
 from p2pftl.data.class_names import encode_class_labels, unify_spellings
 from p2pftl.data.cohort import Catalogue, Group, Sample, SampleIdentity, SiteSource
 from p2pftl.data.findings import DataWarning, WarningCollector
@@ -159,6 +160,17 @@ def unify_label_spellings(
     for item, name in zip(items, names, strict=True):
         item.class_name = name
     return warnings
+
+
+def unify_site_spellings(items: Sequence[ListedItem]) -> None:
+    """Give each site and scanner of a table its first spelling, such as 1 for 01, in place."""
+    sites: dict[str, str] = {}
+    scanners: dict[str, str] = {}
+    for item in items:
+        site = sites.setdefault(normalize_category(item.row.site), item.row.site)
+        scanner = scanners.setdefault(normalize_category(item.row.scanner), item.row.scanner)
+        if (site, scanner) != (item.row.site, item.row.scanner):
+            item.row = replace(item.row, site=site, scanner=scanner)
 
 
 def pseudonymize_patients(items: Sequence[ListedItem]) -> None:

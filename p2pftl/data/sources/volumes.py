@@ -15,6 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import is_folder, list_files_and_zip_members
+from p2pftl.data.cells import normalize_category
 from p2pftl.data.class_names import check_for_renamed_classes
 from p2pftl.data.cohort import Catalogue, Sample, Window
 from p2pftl.data.files import is_text_file
@@ -273,7 +274,7 @@ class Volumes(VolumeSource, NameGroupedSource):
         return replace(
             found,
             classes=tuple(patterns),
-            sites=[own.case.site for own in cases],
+            sites=[normalize_category(own.case.site) for own in cases],
             input_facts={**found.input_facts, **known},
         )
 

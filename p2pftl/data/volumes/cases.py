@@ -14,11 +14,12 @@ from typing import Any, Literal
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.archives import find_archive
+from p2pftl.data.cells import normalize_category
 from p2pftl.data.files import list_files, natural_sort_key
 from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.image_file import FORMATS
 from p2pftl.data.manifest import TEXT_CAP, parse_split, read_json, resolve_cell_path
-from p2pftl.data.tables import Table, read_independent_lines, read_table
+from p2pftl.data.tables import Table, read_table
 from p2pftl.data.volumes.formats import get_stem, is_volume_file
 from p2pftl.data.volumes.pictures import ArrayRow
 
@@ -112,7 +113,9 @@ class CaseList:
                 problem = f"no case is from the site {site}"
                 fix = suggest_name(site, known)
                 raise DataError(codes.SCANNER_MISMATCH, problem, where="data.sites", fix=fix)
-        chosen = replace(self, cases=tuple(c for c in self.cases if c.site in (sites or [c.site])))
+        wanted = {*map(normalize_category, sites)}
+        cases = (c for c in self.cases if not sites or normalize_category(c.site) in wanted)
+        chosen = replace(self, cases=tuple(cases))
         notes = []
         if others := len(self.cases) - len(chosen.cases):
             problem = "left out: their site is not in data.sites"
@@ -193,9 +196,9 @@ def check_has_mask(case: Case) -> None:
 def _parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) -> Case:
     """Convert line `number` of a table to a case, or raise E334."""
     where = f"{table}:{number}"
-    if cells["image"] and not cells["mask"]:
+    if cells["file"] and not cells["mask"]:
         raise make_missing_mask_error(where)
-    image, mask = (resolve_cell_path(cells[key], root, where) for key in ("image", "mask"))
+    image, mask = (resolve_cell_path(cells[key], root, where) for key in ("file", "mask"))
     # Semicolons separate several masks, unless the whole cell is an existing path.
     parts = [cells["mask"]] if os.path.lexists(mask) else cells["mask"].split(";")
     mask, *more = (resolve_cell_path(part.strip(), root, where) for part in parts)
@@ -212,8 +215,10 @@ def _parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) -
 
 
 def _read_lines(table: str, per_patient: bool) -> Table:
-    read = read_independent_lines if per_patient else read_table
-    return read(table, allow_ragged=True)
+    content = read_table(table, allow_ragged=True)
+    if per_patient and content.line_break:
+        raise content.line_break
+    return content
 
 
 def _read_cases_table(
@@ -223,11 +228,12 @@ def _read_cases_table(
     cases = []
     images: dict[tuple[str, Path], int] = {}
     content = _read_lines(table, per_patient)
-    content.require_columns(("image", "mask"), TABLE_COLUMNS)
+    content.refuse_synonyms(("file", "patient", "site", "split"))
+    content.require_columns(("file", "mask"), TABLE_COLUMNS)
     collector = notes or WarningCollector("refuse")
     content.record_line_count_and_errors(collector)
     for number, cells in content.lines:
-        with collector.skip_on_error("lines", file=root / cells["image"]):
+        with collector.skip_on_error("lines", file=root / cells["file"]):
             case = _parse_case(cells, root, table, number)
             owner = cells.get("patient", "") if per_patient else ""
             if (first := images.setdefault((owner, case.image), number)) != number:
@@ -246,15 +252,15 @@ def _read_cases_table(
             where=table,
             fix="add lines below image,mask",
         )
-    warnings = *content.findings, *content.check_aliases(("patient", "site", "split"))
-    names_patients = any(cells.get("patient") for _, cells in content.lines)
+    warnings = content.findings
+    names_patients = content.has_values("patient")
     unnamed = sum(not cells.get("patient") for _, cells in content.lines)
     if names_patients and unnamed:
         problem = "name no patient, and count as one patient each"
         warnings += (
             DataWarning(codes.PATIENT_IDENTITY, problem, unnamed, len(content.lines), "lines"),
         )
-    has_gaps = "patient" in content.columns and unnamed > 0
+    has_gaps = names_patients and unnamed > 0
     return CaseList(tuple(cases), {}, warnings, names_patients, has_unnamed_lines=has_gaps)
 
 

@@ -18,6 +18,7 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.manifest import ManifestRow, parse_manifest
 from p2pftl.data.tables import read_table
 from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.importing.synonyms import accept_file_synonym, ignore_origins
 
 
 @dataclass(frozen=True, repr=False)
@@ -67,7 +68,7 @@ def read_covariates(model: TrainedModel, table: Path | None) -> CovariateTable |
         fix = "leave out --table"
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)
     manifest = parse_manifest(
-        read_table(str(table)),
+        ignore_origins(accept_file_synonym(read_table(str(table)))),
         os.path.abspath(table.expanduser().parent),
         (),
         allow_ids=True,

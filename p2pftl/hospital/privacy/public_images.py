@@ -87,6 +87,6 @@ def _list_twin_places(twin: SiteTwin) -> list[Path]:
     root = Path(twin.path or Path(twin.manifest).parent)
     if Path(twin.manifest).is_file():
         table = read_table(twin.manifest, allow_ragged=True)
-        if "file" in table.header:
+        if "file" in table.columns:
             return [*locate_lines(table, root).values()]
     return [root]

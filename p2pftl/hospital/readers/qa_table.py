@@ -19,6 +19,7 @@ from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL, Vendor, parse_kernel
 from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.tables import Table, read_table
 from p2pftl.hospital.qa.limits import QaProtocol
+from p2pftl.importing.synonyms import accept_synonyms
 from p2pftl.scanner.qa.lifecycle import SERVICE_KINDS
 from p2pftl.scanner.qa.protocol import PhantomReading
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
@@ -98,7 +99,7 @@ def read_qa_table(path: Path, subject: TargetScanner, now: float) -> QaTable:
     Raises:
         DataError: E334 with the first invalid line and the number of others; others as `read_table`
     """
-    table = _standardize_columns(read_table(str(path)))
+    table = _standardize_columns(accept_synonyms(read_table(str(path)), ["scanner"]))
     if "time" not in table.columns:
         table.require_columns(["date"], _FIRST_LINE)
     if "service" not in table.columns or {"water_hu", "noise_hu"} & {*table.columns}:
@@ -123,7 +124,7 @@ def read_qa_table(path: Path, subject: TargetScanner, now: float) -> QaTable:
             faults.append(Fault(error))
     if faults:
         raise summarize_faults(faults)
-    known = {"", *_NUMBER_COLUMNS, *_TEXT_COLUMNS, *table.aliases}
+    known = {"", *_NUMBER_COLUMNS, *_TEXT_COLUMNS}
     if unused := [column for column in table.columns if column not in known]:
         content.notes.append(f"columns that were not read: {', '.join(unused)}")
     if skipped := len(table.lines) - len(filled):

@@ -25,9 +25,8 @@ def suggest_columns(table: Table) -> tuple[str, str]:
     """
     ranges = []
     subgroups = list[str]()
-    aliases = {name for names in table.aliases.values() for name in names}
     for name in table.columns:
-        if name in aliases or is_reserved_column(name) or not re.fullmatch(r"[a-z]\w{2,40}", name):
+        if is_reserved_column(name) or not re.fullmatch(r"[a-z]\w{2,40}", name):
             continue
         cells = {read_cell(table, line, name) for _, line in table.lines} - {""}
         numbers = parse_numbers(cells)

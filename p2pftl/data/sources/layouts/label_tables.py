@@ -13,6 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import is_folder
 from p2pftl.data.cells import parse_value
+from p2pftl.data.column_aliases import is_alias
 from p2pftl.data.columns import NO_COLUMNS, Columns
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.manifest import (
@@ -112,7 +113,7 @@ class TableReader:
 
         Paths that lack their folders or extension are completed.
 
-        Without a column `split`, a row has the table's `split`, or else that of its folders. A
+        Without a cell `split`, a row has the table's `split`, or else that of its folders. A
         path that matches no image is kept, and is reported when the file is opened.
 
         Raises:
@@ -147,9 +148,7 @@ class TableReader:
             file = found[0]
             if len(found) > 1 or file in rows:
                 unclear.append(row.where)
-            own_split = row.split
-            if "split" not in table.columns:
-                own_split = split or folder.get_split(examples.get(file, file))
+            own_split = row.split or split or folder.get_split(examples.get(file, file))
             is_changed = (file, own_split) != (row.file, row.split)
             rows[file] = replace(row, file=file, split=own_split) if is_changed else row
         if unclear:
@@ -208,8 +207,9 @@ class TableReader:
 
 def merge_one_hot_columns(table: Table, targets: Sequence[str]) -> Table:
     """Add a column `label` if the table has a 0/1 column for each class, as that of ISIC does."""
-    known = {"", "file", *_ORIGIN_COLUMNS}.union(*table.aliases.values())
-    classes = [column for column in table.columns if column not in known]
+    standards = ("file", *_ORIGIN_COLUMNS)
+    classes = [column for column in table.columns if column not in ("", *standards)]
+    classes = [name for name in classes if not any(is_alias(name, one) for one in standards)]
     if targets or "label" in table.columns or len(classes) < 2:
         return table
     lines = []

@@ -12,10 +12,11 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.manifest import Manifest, ManifestRow, find_id_column, parse_manifest
-from p2pftl.data.tables import Table, read_independent_lines
+from p2pftl.data.tables import Table, read_table
 from p2pftl.hospital.pacs.patient_details import find_identity_columns, pseudonymize_details
 from p2pftl.hospital.pacs.patient_keys import remove_issuer_suffix
 from p2pftl.hospital.pacs.store import NoticeCallback, StudyStore
+from p2pftl.importing.synonyms import accept_file_synonym, accept_synonyms, ignore_origins
 
 SETTLE_S = 0.5  # how long the file must be unchanged before reading; it may still be being written
 _FOREIGN = """
@@ -55,7 +56,7 @@ class LabelWatcher:
         if stamp == self._read or abs(now - self._since) < SETTLE_S:
             return
         try:
-            table = read_independent_lines(str(self._path))
+            table = read_label_table(self._path, self._source)
             manifest = _parse_label_table(table, self._source)
             labels = self._parse(manifest, store)
         except DataError as problem:
@@ -103,6 +104,20 @@ class LabelWatcher:
         }
 
 
+def read_label_table(path: Path, source: DicomSource) -> Table:
+    """Read a table of studies, whose columns may have other names than the standard ones.
+
+    Raises:
+        DataError: as `read_table`; E334 for a line break that could hide a line, E335 if several
+            columns could be meant
+    """
+    table = read_table(str(path))
+    if table.line_break:
+        raise table.line_break
+    standards = ["split"] if source.targets or source.has_masks else ["split", "label"]
+    return ignore_origins(accept_synonyms(accept_file_synonym(table), standards))
+
+
 def _pseudonymize_row(row: ManifestRow, manifest: Manifest, store: StudyStore) -> str:
     if manifest.id_field == "patient":
         return store.pseudonymize_patient(row.id, row.issuer)
@@ -143,7 +158,7 @@ def _parse_label_table(table: Table, source: DicomSource) -> Manifest:
         DataError: as `read_manifest`; E334 for a column `split`, or if it names files or images
     """
     where = f"{table.name}:1"
-    if "split" in table.columns:
+    if table.has_values("split"):
         problem = "the label table must not have a `split` column"
         fix = "delete the column; the site splits its patients using its secret key"
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)

@@ -15,8 +15,8 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.manifest import find_id_column, parse_manifest
-from p2pftl.data.tables import Table, read_independent_lines
-from p2pftl.hospital.pacs.intake.labels import normalise_label_values
+from p2pftl.data.tables import Table
+from p2pftl.hospital.pacs.intake.labels import normalise_label_values, read_label_table
 from p2pftl.hospital.pacs.patient_details import find_identity_columns, normalise_identity
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
@@ -62,7 +62,7 @@ def read_cohort(path: Path, source: DicomSource) -> list[CohortTableRow]:
     Raises:
         DataError: as `read_manifest`; E333 for an unknown class, E334 if it names no studies
     """
-    table = read_independent_lines(str(path))
+    table = read_label_table(path, source)
     column, id_field = find_id_column(table)
     if id_field not in _KEYWORDS or not table.lines:
         fix = "give a column AccessionNumber or StudyInstanceUID, and none for files or series"
@@ -99,7 +99,7 @@ def _parse_labels(table: Table, source: DicomSource) -> dict[str, str] | None:
     columns = {name.lower() for name in source.targets or ("label",)} & {*table.columns}
     if source.has_masks or not columns:
         return None
-    if "split" in table.columns:
+    if table.has_values("split"):
         problem = "the cohort table must not have a `split` column"
         fix = "delete the column; the site splits its patients using its secret key"
         raise DataError(codes.INVALID_MANIFEST, problem, where=f"{table.name}:1", fix=fix)
