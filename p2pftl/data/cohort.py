@@ -24,6 +24,7 @@ from p2pftl.data.cache.decode_cache import DecodeCache
 from p2pftl.data.colour import RGB_CHANNELS
 from p2pftl.data.columns import NO_COLUMNS, Columns
 from p2pftl.data.contrast import REFERENCE_KV
+from p2pftl.data.findings import WarningCollector
 from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.stored_scan import Rescanner, StoredScan
 
@@ -532,7 +533,7 @@ class SiteSource(DataSource):
 
     Attributes:
         at_site: whether the files belong to a single site, which may lack some classes
-        independent_patients: whether each patient is read alone, as differential privacy
+        independent_patients: whether each patient is cleaned alone, as differential privacy
             requires. See `data.sources.by_patient`.
         refuses_undeclared_classes: whether an undeclared class is an error even with `broken: skip`
         cache_folder: cache folder, "" for the default from `get_cache_folder`, or None to disable
@@ -565,9 +566,11 @@ class SiteSource(DataSource):
             return DecodeCache()
         return DecodeCache(self.data_path or type(self).__name__, self.cache_folder)
 
-    def open_patient_cache(self) -> DecodeCache:
-        """Return the cache for reading one patient, which does not scan the others' entries."""
-        return replace(self.open_cache(), deletes_orphans=False)
+    def refuse_cohort(self, error: DataError, notes: WarningCollector) -> None:
+        """Raise an error that comes from comparing patients. With privacy, make it an objection."""
+        if not self.independent_patients:
+            raise error
+        notes.objections.append(error)
 
     def _make_cohort(
         self, samples: Sequence[Sample], pixels: Any, unit: Literal["HU", "grey"], **details: Any

@@ -100,6 +100,13 @@ def make_import_error(problem: str, where: str, otherwise: str = "") -> DataErro
     return DataError(codes.AMBIGUOUS_LAYOUT, problem, where=where, fix=fix)
 
 
+def make_unnamed_rows_error(where: str) -> DataError:
+    """Build the objection E306 to data in which only some rows name their patient or study."""
+    problem = "only some images name a patient, but differential privacy needs all or none"
+    fix = "name the patient of every image"
+    return DataError(codes.PATIENT_IDENTITY, problem, where=where, fix=fix)
+
+
 def raise_if_error(result: _Result | DataError) -> _Result:
     """Return `result` unchanged, or raise it if it is a DataError."""
     if isinstance(result, DataError):
@@ -131,6 +138,8 @@ class WarningCollector:
         save_fault_list: see `DecodeCache.save_fault_list`. By default no list is saved.
         totals: total number of items of each unit
         skipped: the faults of files that only give a warning
+        objections: the ways in which one row has affected another. Differential privacy refuses
+            such a cohort, even with "skip". Other runs ignore this list.
     """
 
     broken: str = "skip"
@@ -142,6 +151,7 @@ class WarningCollector:
     findings: list[DataWarning] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
     skipped: list[Fault] = field(default_factory=list)
+    objections: list[DataError] = field(default_factory=list)
 
     def record_fault(
         self,
@@ -162,6 +172,18 @@ class WarningCollector:
             self.skipped.append(Fault(error.with_traceback(None), file, other_file))
         problem = strip_file_specific_details(error.problem.removeprefix(_SET_ASIDE))
         self.reasons[unit] += [SkipReason(error.code, f"left out: {problem}")] * count
+
+    def record_conflict(
+        self,
+        error: DataError,
+        count: int = 1,
+        *,
+        file: Path | None = None,
+        other_file: Path | None = None,
+    ) -> None:
+        """Record a fault of `count` lines that depends on other lines, and so is an objection."""
+        self.record_fault("lines", error, count, file=file, other_file=other_file)
+        self.objections.append(error)
 
     @contextmanager
     def skip_on_error(

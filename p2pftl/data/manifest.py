@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -146,13 +147,9 @@ def parse_manifest(
     at_site: bool,
     further: Columns = NO_COLUMNS,
     has_labels: bool = True,
-    needs_values: bool = True,
     notes: WarningCollector | None = None,
 ) -> Manifest:
-    """Validate a loaded table and convert it to a manifest, see `read_manifest`.
-
-    Without `needs_values`, all targets may be unknown, as they may be for a single patient.
-    """
+    """Validate a loaded table and convert it to a manifest, see `read_manifest`."""
     manifest = table.name
     columns = tuple(name.lower() for name in targets)
     folder = Path(root).expanduser() if root else Path(manifest).expanduser().parent
@@ -182,6 +179,7 @@ def parse_manifest(
     collector = notes or WarningCollector("refuse")
     table.record_line_count_and_errors(collector)
     files = _find_files_of_ragged_lines(table, folder) if key == "file" else set()
+    claims = []
     for number, cells in table.lines:
         where = f"{manifest}:{number}"
         file = None
@@ -189,6 +187,7 @@ def parse_manifest(
             if key == "file" and cells[key]:
                 file = resolve_cell_path(cells[key], folder, where)
                 files.add(file)
+                claims.append(ManifestRow(where, file, "", cells.get("patient", "")))
             cells = cells | {name: read_cell(table, cells, name) for name in columns}
             row = _parse_manifest_row(cells, where, file or folder, columns, key)
             if has_labels and not (row.label or targets):
@@ -205,6 +204,7 @@ def parse_manifest(
         if issuers:
             row = replace(row, issuer=simplify_issuer(cells[issuers]))
         rows.append(replace(row, bag=normalize_category(cells[bag_column])) if bag_column else row)
+    _object_to_nested_lines(claims, collector)
     rows = _drop_incomplete_rows(_drop_repeated_rows(rows, collector), collector)
     if notes is None:
         collector.raise_collected_errors()
@@ -212,8 +212,7 @@ def parse_manifest(
         raise collector.make_no_usable_data_error("line", manifest)
     # A single site may leave some target columns empty, but not all of them.
     has_values = any(value is not None for row in rows for value in row.targets)
-    may_be_empty = not needs_values or (at_site and has_values)
-    _check_rows(rows, () if may_be_empty else targets, manifest, header)
+    _check_rows(rows, () if at_site and has_values else targets, manifest, header)
     left_out = frozenset(files - {row.file for row in rows})
     return Manifest(tuple(rows), tuple(warnings), id_field, bag_column, left_out)
 
@@ -265,6 +264,20 @@ def _check_rows(
             )
 
 
+def _object_to_nested_lines(lines: Sequence[ManifestRow], notes: WarningCollector) -> None:
+    """Object to a line, faulty or not, that takes a file out of another patient's folder."""
+    patients = defaultdict(set)
+    for line in lines:
+        patients[line.file].add(line.patient)
+    for line in lines:
+        outer = {patient for folder in line.file.parents for patient in patients.get(folder, ())}
+        if outer - {line.patient or None}:
+            problem = "the path is inside the folder of another line, which may be another patient"
+            fix = "list each file once, or name the same patient in both lines"
+            error = DataError(codes.INVALID_MANIFEST, problem, where=line.where, fix=fix)
+            notes.objections.append(error)
+
+
 def _drop_repeated_rows(rows: Sequence[ManifestRow], notes: WarningCollector) -> list[ManifestRow]:
     """Record an error for each file or id listed twice, and keep one row if its rows agree."""
     kept = []
@@ -283,6 +296,8 @@ def _drop_repeated_rows(rows: Sequence[ManifestRow], notes: WarningCollector) ->
             fix = f"it is already in line {first.where.rpartition(':')[2]}; keep one of the lines"
             error = DataError(codes.INVALID_MANIFEST, problem, where=row.where, fix=fix)
             notes.record_fault("lines", error, file=row.file)
+            if not agree and (row.patient != first.patient or not row.patient):
+                notes.objections.append(error)
     return kept
 
 
@@ -297,7 +312,7 @@ def _drop_incomplete_rows(rows: list[ManifestRow], notes: WarningCollector) -> l
         for row in rows:
             if not getattr(row, column):
                 error = DataError(codes.INVALID_MANIFEST, problem, where=row.where, fix=fix)
-                notes.record_fault("lines", error, file=row.file)
+                notes.record_conflict(error, file=row.file)
         rows = filled
     return rows
 

@@ -84,10 +84,12 @@ class Table:
         return any(cells.get(column) for _, cells in self.lines)
 
     def record_line_count_and_errors(self, notes: WarningCollector) -> None:
-        """Record the number of lines, and an error for each line with a wrong cell count."""
+        """Record the number of lines, and the faults in how the table is divided into cells."""
         notes.totals["lines"] += len(self.lines) + len(self.ragged_lines)
         for error, _ in self.ragged_lines:
-            notes.record_fault("lines", error)
+            notes.record_conflict(error)  # its cells may name another patient's files
+        if self.line_break:
+            notes.objections.append(self.line_break)
 
     def require_columns(self, required: Sequence[str], first_line: str) -> None:
         """Check that the table has the `required` columns.

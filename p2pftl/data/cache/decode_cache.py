@@ -148,12 +148,10 @@ class DecodeCache:
     Attributes:
         data: path of the data set, or None to disable caching and decode on every use
         folder: cache folder, or "" for the default from `get_cache_folder`
-        deletes_orphans: whether `decode_and_index` looks for the entries of removed files
     """
 
     data: str | None = None
     folder: str = ""
-    deletes_orphans: bool = True
 
     def decode_and_index(
         self, decoder: Decoder[Item, Facts], items: Sequence[Item]
@@ -169,8 +167,7 @@ class DecodeCache:
         """
         store = _EntryStore(self, decoder)
         slots = [store.get_entry_path(item) for item in items]
-        if self.deletes_orphans:
-            store.delete_orphaned_entries({slot.name for slot in slots})
+        store.delete_orphaned_entries({slot.name for slot in slots})
         results = [store.read_metadata(slot) for slot in slots]
         missing = [row for row, result in enumerate(results) if result is _MISSING]
         # Decode the items that have no valid cache entry.

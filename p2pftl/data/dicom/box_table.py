@@ -12,6 +12,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.annotations import AnnotatedImage, Box
 from p2pftl.data.cells import parse_numbers, parse_value, strip_zero_decimals
 from p2pftl.data.columns import read_cell
+from p2pftl.data.findings import WarningCollector
 from p2pftl.data.manifest import find_id_column, resolve_cell_path
 from p2pftl.data.tables import Table, read_table
 
@@ -31,7 +32,7 @@ def has_box_columns(columns: Sequence[str]) -> bool:
 
 
 def read_box_table(
-    name: str, root: str, *, per_patient: bool = False
+    name: str, root: str, notes: WarningCollector | None = None
 ) -> dict[BoxKey, AnnotatedImage]:
     """Read the bounding boxes of DICOM slices from a CSV table.
 
@@ -41,14 +42,14 @@ def read_box_table(
 
     Args:
         root: the folder to which the column `file` is relative
-        per_patient: whether to refuse a cell that spans lines, and could hide other boxes
+        notes: gets an objection to a cell that spans lines, and could hide other boxes
 
     Raises:
         DataError: E334 if a column is missing or a line names no slice; the errors of `read_table`
     """
     table = read_table(name)
-    if per_patient and table.line_break:
-        raise table.line_break
+    if notes and table.line_break:
+        notes.objections.append(table.line_break)
     column, id_field = find_id_column(table)
     if id_field != "instance":  # the other DICOM ids do not identify a slice
         column = "file"

@@ -84,17 +84,13 @@ class FolderReader:
     def __post_init__(self) -> None:
         self.notes = WarningCollector(self.broken, self.cache.save_fault_list)
 
-    def list_dicom_files(
-        self, root: str, manifest: Manifest | None, paths: Sequence[Path] = ()
-    ) -> list[ListedFile]:
+    def list_dicom_files(self, root: str, manifest: Manifest | None) -> list[ListedFile]:
         """List the DICOM files under `root`, restricted to the manifest's paths if it has any.
-
-        If `paths` are given, only these files are considered.
 
         Raises:
             DataError: E301, E307, E308
         """
-        paths = paths or list_table_paths(root)
+        paths = list_table_paths(root)
         rows = {row.file: row for row in manifest.rows if not row.id} if manifest else {}
         others = self.find_non_dicom_files([path for path in paths if path not in rows])
 
@@ -168,8 +164,7 @@ class FolderReader:
         rows: dict[str, dict[str, ManifestRow]] = defaultdict(dict)  # by id and issuer
         for row in manifest.rows:
             rows[row.id][row.issuer] = row
-        if manifest.id_field == "accession":
-            slices = self._drop_shared_accessions(slices, manifest)
+        slices = self._check_shared_ids(slices, manifest)
         ids = [getattr(entry.header, manifest.id_field) for entry in slices]
         for row in manifest.rows:
             if row.id not in present and self.broken == "refuse":
@@ -179,6 +174,9 @@ class FolderReader:
                 self.notes.record_fault("lines", error)
         for entry, key in zip(slices, ids, strict=True):
             entry.row = find_row_by_issuer(rows[key], entry.header.issuer)
+            if len(rows[key]) > 1 and not entry.header.issuer:
+                problem = "the slice names no issuer, but its id has a line for each of several"
+                self._object_to_ids(problem, entry.file.where)
         self.notes.reasons["slices"] += [NOT_IN_TABLE for entry in slices if not entry.row]
         return [entry for entry in slices if entry.row]
 
@@ -233,6 +231,10 @@ class FolderReader:
             in_headers[normalize_id(key)].add(key)
         for row in manifest.rows:
             in_table[normalize_id(row.id)].add(row.id)
+        for row in manifest.rows:
+            if row.id not in present and in_headers[normalize_id(row.id)]:
+                problem = "the id matches a DICOM header only as a number, as 7 matches 007"
+                self._object_to_ids(problem, row.where)
         # A table with leading zeros has lost none, so its id 7 is not the patient 007.
         kept_zeros = any(row.id.startswith("0") and row.id != "0" for row in manifest.rows)
         spellings = {
@@ -249,25 +251,32 @@ class FolderReader:
         rows = (replace(row, id=spellings.get(row.id, row.id)) for row in manifest.rows)
         return replace(manifest, rows=tuple(rows))
 
-    def _drop_shared_accessions(
+    def _check_shared_ids(
         self, slices: Sequence[ListedSlice], manifest: Manifest
-    ) -> list[ListedSlice]:
-        """Drop the slices whose accession number in the manifest matches several patients."""
+    ) -> Sequence[ListedSlice]:
+        """Object to each id that matches several patients. Drop those of an accession number."""
         patients: dict[str, set[str]] = defaultdict(set)
         for entry in slices:
-            patients[entry.header.accession].add(entry.header.patient)
+            patients[getattr(entry.header, manifest.id_field)].add(entry.header.patient)
         shared = {row.id: row.where for row in manifest.rows if len(patients[row.id]) > 1}
+        if manifest.id_field != "accession":
+            for where in shared.values():
+                self._object_to_ids("several patients have the id in this line", where)
+            return slices
         problem = "several patients have this accession number, so it does not identify one study"
         fix = "use StudyInstanceUID, or remove the line"
-        errors = [
-            DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
-            for where in shared.values()
-        ]
-        for error in errors:
-            self.notes.record_fault("lines", error, count=0)  # the slices are counted instead
+        for where in shared.values():
+            error = DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+            self.notes.record_conflict(error, count=0)  # the slices are counted instead
         kept = [entry for entry in slices if entry.header.accession not in shared]
         self.notes.reasons["slices"] += [_SHARED_ACCESSION] * (len(slices) - len(kept))
         return kept
+
+    def _object_to_ids(self, problem: str, where: str) -> None:
+        problem += ", and differential privacy must not guess whom a line labels"
+        fix = "write each id as in the headers, or name the studies by their folders"
+        error = DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+        self.notes.objections.append(error)
 
     def _index_headers(self, files: Sequence[ListedFile]) -> list[list[SliceHeader] | DataError]:
         return self.cache.decode_and_index(HeaderDecoder(), files)
@@ -347,10 +356,6 @@ class DicomSource(SiteSource):
         return kind(
             self.broken, self.assume_hu, self.kernels, self.open_cache(), choice, self.unsealed
         )
-
-    def _make_patient_reader(self, kind: type[_Reader]) -> _Reader:
-        """Return a reader for one patient. It skips the faults, which the survey reports."""
-        return replace(self._make_reader(kind), broken="skip", cache=self.open_patient_cache())
 
 
 def group_by_series(slices: Sequence[ListedSlice]) -> list[list[ListedSlice]]:

@@ -20,6 +20,7 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import (
     describe_file_by_position,
 )
+from p2pftl.data.findings import WarningCollector
 from p2pftl.data.tables import TABLE_SUFFIXES
 
 
@@ -44,11 +45,14 @@ def is_box_table(boxes: str) -> bool:
 
 
 def read_slice_annotations(
-    boxes: str, root: str, wanted: Container[BoxKey] | None = None, *, per_patient: bool = False
+    boxes: str,
+    root: str,
+    wanted: Container[BoxKey] | None = None,
+    notes: WarningCollector | None = None,
 ) -> dict[BoxKey, AnnotatedImage]:
     """Read the boxes of the slices in `root` with `read_box_table`, or from Pascal VOC files."""
     if is_box_table(boxes):
-        return read_box_table(boxes, root, per_patient=per_patient)
+        return read_box_table(boxes, root, notes)
     return read_voc_slice_annotations(boxes, wanted)
 
 

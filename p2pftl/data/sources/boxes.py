@@ -31,6 +31,7 @@ from p2pftl.data.dicom.voc_files import (
 from p2pftl.data.findings import (
     SkipReason,
     WarningCollector,
+    make_unnamed_rows_error,
     raise_if_error,
     summarize_skip_reasons,
 )
@@ -39,12 +40,10 @@ from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import hash_samples
 from p2pftl.data.series_boxes import SlicePlacement
 from p2pftl.data.slice_geometry import SliceOrientation, compute_letterbox_placement
-from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.images import Images, check_ct_pictures_are_grey
 from p2pftl.data.sources.layouts.boxes import (
-    divide_coco_files,
     list_unannotated,
     read_box_annotations,
 )
@@ -275,6 +274,7 @@ class CocoBoxes(FileSource, NameGroupedSource):
         check_ct_pictures_are_grey(self)
         notes = WarningCollector(self.broken, self.open_cache().save_fault_list)
         annotations = self._read_annotations(notes)
+        _object_to_dependent_entries(annotations, notes)
         classes = self.classes or annotations.categories
         listed = [image.select_categories(classes) for image in annotations.images]
         # Decode each image, and check its boxes.
@@ -308,27 +308,6 @@ class CocoBoxes(FileSource, NameGroupedSource):
             is_colour=self.reads_colour,
             kinds={index: _number_boxes(listed[index], classes) for index in facts},
         )
-
-    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
-        """Divide the entries of the COCO files by their field "patient", or else by image."""
-        annotations = self._read_annotations(WarningCollector())
-        patients = divide_coco_files(annotations, list_image_folder(self.path), classes[1:])
-        return {key: partial(self._read_patient, own, classes) for key, own in patients.items()}
-
-    def _read_patient(
-        self, images: Mapping[int, AnnotatedImage], classes: tuple[str, ...]
-    ) -> Listing:
-        notes = WarningCollector()
-        files = [ListedFile(image.file, image.where) for image in images.values()]
-        results = self.open_patient_cache().decode_and_index(self._image_source.decoder, files)
-        listing = Listing([], notes, "images", self.path, classes)
-        for (index, image), result in zip(images.items(), results, strict=True):
-            with notes.skip_on_error("files"):
-                facts = raise_if_error(result)
-                edges = self._place_boxes(image, facts, notes)
-                listing.items.append(self._make_item(image, index, facts, edges, classes[1:]))
-            listing.group = "patient" if image.patient else "image"
-        return listing
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] or [N, 3, size, size] uint8.
@@ -436,6 +415,7 @@ class CocoBoxes(FileSource, NameGroupedSource):
             make_sample=partial(BoxSample, edges=edges, kinds=kinds),
             signature=facts.signature,
             grey_fingerprint=facts.grey_fingerprint,
+            key=image.patient or name,
         )
 
     def _find_box_orientation(
@@ -487,8 +467,22 @@ class CocoBoxes(FileSource, NameGroupedSource):
             size=self.size,
             window=self.window,
             colour=self.colour,
+            independent_patients=self.independent_patients,
             cache_folder=self.cache_folder,
         )
+
+
+def _object_to_dependent_entries(annotations: BoxAnnotations, notes: WarningCollector) -> None:
+    """Object to annotations in which one image's entry may decide about another's."""
+    if annotations.format != "COCO":
+        problem = f"{annotations.format} files name no patients, which differential privacy needs"
+        fix = 'convert them to a COCO file, and add "patient" to its images'
+        error = DataError(codes.PRIVACY_LEAK, problem, where="data.annotations", fix=fix)
+        notes.objections.append(error)
+    # Skipping a repeated or ambiguous entry would let one patient oust another.
+    notes.objections += [image.error for image in annotations.images if image.error]
+    if len({bool(image.patient) for image in annotations.images}) > 1:
+        notes.objections.append(make_unnamed_rows_error("data.annotations"))
 
 
 def _number_boxes(image: AnnotatedImage, classes: Sequence[str]) -> tuple[int, ...]:

@@ -1,16 +1,17 @@
-"""Read each patient alone, as differential privacy requires.
+"""Keep the patients of a listing independent, as differential privacy requires.
 
-The noise of a release hides one patient only if that patient has no effect on the others. An
-ordinary reader has many such effects: it guesses layouts, merges copies and compares labels. So
-with `SiteSource.independent_patients`, a `FileSource` works in three steps:
+The noise of a release hides one patient only if that patient has no effect on the others. With
+`SiteSource.independent_patients`, a `FileSource` therefore works in three steps:
 
-1. *Divide.* Each table line and each file goes to the patient that it names itself. The result is
-   one `PatientReader` for each *key*. Where the data name no patients, the key is a path or study.
-2. *Read.* Each reader lists one patient. It holds that patient's lines and files and the public
-   settings, and nothing else. The catalogue is the concatenation of these listings.
-3. *Check.* The whole data set is also read in the ordinary way. This *survey* gives the warnings.
-   The functions here that compare patients give at most a `Catalogue.objection`, for which the
-   cohort is refused unless it is sealed already. They never change a sample.
+1. *List.* `find_items` lists each row by itself. Wherever one row does affect another, as when two
+   lines name one file, it records one of `WarningCollector.objections`.
+2. *Clean.* The items are grouped by their `ListedItem.key`, and each group is cleaned alone. Where
+   the data name no patients, the key is a path or a study.
+3. *Check.* The functions here compare patients, but never change a sample. Like the objections of
+   step 1, they give at most a `Catalogue.objection`, for which an unsealed cohort is refused.
+
+A sealed cohort has passed these checks, and can only lose rows. So an effect that arises when a
+row is *absent* needs an objection while that row is still there.
 
 The key is the unit of clipping, splitting and charging.
 """
@@ -18,29 +19,18 @@ The key is the unit of clipping, splitting and charging.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import replace
-from pathlib import Path
+from collections.abc import Sequence
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.bags import BagMembership, encode_keys_as_integers, group_rows
-from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.cohort import WHOLE_PATIENTS, SiteSource
 from p2pftl.data.faults import Fault, format_fault_list, summarize_faults
-from p2pftl.data.findings import DataWarning, WarningCollector
-from p2pftl.data.manifest import Manifest, parse_manifest, resolve_cell_path
+from p2pftl.data.manifest import Manifest
 from p2pftl.data.patients import pseudonymize_keys
-from p2pftl.data.sources.listing import ListedItem, Listing
+from p2pftl.data.sources.listing import ListedItem, Listing, group_into_bags
 from p2pftl.data.sources.table_patients import check_one_id_per_person
-from p2pftl.data.tables import GuessedEncodingWarning, Table, read_table
-
-PatientReader = Callable[[], Listing]
-"""Lists the items of one patient, or raises a `DataError` if the patient has no usable item."""
-
-Division = Mapping[str, PatientReader | DataError]
-"""The reader of each key. Input that fits several patients has an objection instead."""
+from p2pftl.data.tables import GuessedEncodingWarning
 
 NAME_THE_PATIENTS = "list the images in a table with the columns file,label,patient"
 
@@ -56,93 +46,15 @@ def refuse_blocks(block: int | None, key: str = "data.block") -> None:
         raise DataError(codes.PRIVACY_LEAK, problem, where=key, fix=fix)
 
 
-def object_to_guessed_table(findings: Iterable[DataWarning]) -> DataError | None:
-    """Return E306 for a guess about a whole table that could change the patients' keys."""
-    for finding in findings:
-        if isinstance(finding, GuessedEncodingWarning):
-            guess = "the encoding of the table is unknown"
-            fix = "save the table as CSV UTF-8"
-        else:
-            continue
-        problem = f"{guess}, but differential privacy must not rely on a guess"
-        return DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
-    return None
-
-
-def read_private_table(name: str) -> Table:
-    """Read a table, and refuse a line break that could hide patients."""
-    table = read_table(name, allow_ragged=True)
-    if table.line_break:
-        raise table.line_break
-    return table
-
-
-def keep_lines(table: Table, numbers: Iterable[int]) -> Table:
-    """Return the table with only these lines."""
-    cells = dict(table.lines)
-    return replace(table, lines=tuple((n, cells[n]) for n in sorted(numbers)), ragged_lines=())
-
-
-def locate_lines(table: Table, root: Path) -> dict[int, Path]:
-    """Return the file or folder of each line that has a valid path, by line number."""
-    paths = {}
-    for number, cells in table.lines:
-        with suppress(DataError):  # the survey reports it
-            paths[number] = resolve_cell_path(cells["file"], root, "")
-    return paths
-
-
-def divide_table(
-    table: Table, root: Path, find_key: Callable[[Path, Mapping[str, str]], str]
-) -> dict[str, Table]:
-    """Divide a table of files into one table for each patient.
-
-    Args:
-        find_key: gives the key of a line from its path and cells, without a column `patient`
-    """
-    cells = dict(table.lines)
-    lines = defaultdict(list)
-    for number, path in locate_lines(table, root).items():
-        own = cells[number]
-        key = own["patient"] if table.has_values("patient") else find_key(path, own)
-        lines[key].append(number)
-    return {key: keep_lines(table, numbers) for key, numbers in lines.items() if key}
-
-
-def parse_patient_table(
-    table: Table, root: str | None, source: SiteSource, *, allow_ids: bool = False
-) -> Manifest:
-    """Parse the lines of one patient, without the faulty ones, which the survey reports."""
-    return parse_manifest(
-        table,
-        root,
-        source.targets,
-        allow_ids=allow_ids,
-        at_site=True,
-        further=source.columns,
-        notes=WarningCollector(),
-        needs_values=False,
-    )
-
-
-def read_patient(key: str, read: PatientReader) -> Listing | None:
-    """List one patient's items under `key`, or return None if none is usable.
-
-    Raises:
-        DataError: E509 if the disk is full
-    """
-    try:
-        listing = read()
-    except DataError as error:
-        if error.code == codes.DISK_FULL:
-            raise
-        return None  # `check_readings_agree` objects if the survey uses this patient
-    for item in listing.items:
-        item.patient = key
+def group_by_key(listing: Listing) -> list[list[ListedItem]]:
+    """Make each item's own key its patient, and return the items of each patient."""
+    items = listing.items
+    for item in items:
+        item.patient = item.key or item.patient
         if item.grey_fingerprint and not any(item.signature):
             # Many patients have the same blank picture, so it must not identify any of them.
             item.grey_fingerprint += item.names[0].encode(errors="surrogatepass")
-    return listing
+    return [[items[row] for row in rows] for rows in group_rows(item.patient for item in items)]
 
 
 def replace_keys_by_pseudonyms(items: Sequence[ListedItem]) -> None:
@@ -151,24 +63,13 @@ def replace_keys_by_pseudonyms(items: Sequence[ListedItem]) -> None:
         item.patient = key
 
 
-def sort_like_survey(items: list[ListedItem], survey: Listing) -> None:
-    """Interleave the patients as an ordinary run does, keeping the order of each one's items."""
-    replace_keys_by_pseudonyms(survey.items)
-    survey.arrange_items()  # also gives the warnings about series
-    ranks = {(i.file, i.index, i.row.split): k for k, i in enumerate(survey.items)}
-    own = {
-        items[rows[0]].patient: iter([items[row] for row in rows])
-        for rows in group_rows(item.patient for item in items)
-    }
-    items.sort(key=lambda i: ranks.get((i.file, i.index, i.row.split), len(ranks)))
-    items[:] = [next(own[item.patient]) for item in items]
-
-
-def number_bags(items: Sequence[ListedItem]) -> None:
-    """Renumber the bags of separately read patients, so that no two patients share a number.
+def form_bags(items: Sequence[ListedItem], manifest: Manifest) -> None:
+    """Form the bags of each patient alone, and number them so that no two patients share one.
 
     An image with a label of its own becomes a bag of one, which is pooled to itself.
     """
+    for rows in group_rows(item.patient for item in items):
+        group_into_bags([items[row] for row in rows], manifest, has_blocks=False)
     units = {item.place.unit for item in items if item.place}
     if not units:
         return
@@ -182,28 +83,23 @@ def number_bags(items: Sequence[ListedItem]) -> None:
 # ---------------------------------------------------------------------- checks across patients
 
 
-def check_readings_agree(survey: Listing, patients: Sequence[Listing]) -> None:
-    """Raise E165 unless the patients, read alone, have the items of the survey.
-
-    Otherwise a private run would silently use other images or labels than an ordinary one.
-    """
-    together = _describe_items([survey])
-    alone = _describe_items(patients)
-    for description, where in (together | alone).items():
-        if description not in together or description not in alone:
-            problem = (
-                "differential privacy reads each patient alone, but this image, its label or its"
-                " patient is read differently among the other patients"
-            )
-            fix = (
-                "name a table in `manifest` that lists each image once, by its full path or a UID,"
-                " with a column patient and no empty cell; for patient folders set data.folders;"
-                " for missing masks set data.complete; data.group_pattern must match every image"
-            )
-            raise DataError(codes.PRIVACY_LEAK, problem, where=where, fix=fix)
+def find_objection(listing: Listing, source: SiteSource) -> DataError | None:
+    """Return the first reason for which differential privacy refuses a cleaned listing, or None."""
+    if listing.notes.objections:
+        return listing.notes.objections[0]
+    if any(isinstance(finding, GuessedEncodingWarning) for finding in listing.notes.findings):
+        problem = "the encoding of the table is unknown, but differential privacy must not guess"
+        fix = "save the table as CSV UTF-8"
+        return DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
+    try:
+        _check_patients_are_distinct(listing, source)
+        _check_classes_are_common(listing, source)
+    except DataError as error:
+        return error.with_traceback(None)
+    return None
 
 
-def check_patients_are_distinct(listing: Listing, source: SiteSource) -> None:
+def _check_patients_are_distinct(listing: Listing, source: SiteSource) -> None:
     """Refuse a cohort in which one person seems to have several keys.
 
     Raises:
@@ -232,7 +128,7 @@ def check_patients_are_distinct(listing: Listing, source: SiteSource) -> None:
         raise error
 
 
-def check_classes_are_common(listing: Listing, source: SiteSource) -> None:
+def _check_classes_are_common(listing: Listing, source: SiteSource) -> None:
     """Raise E165 if the list of classes, which is not protected, depends on one patient."""
     if source.get_declared_classes() or source.has_boxes or source.has_masks:
         return
@@ -242,14 +138,3 @@ def check_classes_are_common(listing: Listing, source: SiteSource) -> None:
     if any(len(keys) == 1 for keys in patients.values()):
         problem = "a class has only one patient, whom the list of classes would reveal"
         raise DataError(codes.PRIVACY_LEAK, problem, where="data", fix="set data.classes")
-
-
-def _describe_items(listings: Iterable[Listing]) -> dict[object, str]:
-    """Map what was read of each item to the item's place for an error message."""
-    described: dict[object, str] = {}
-    for listing in listings:
-        for item in listing.items:
-            label = simplify_spelling(item.class_name), item.row.targets
-            origin = listing.group, bool(item.row.scanner)
-            described[item.file, item.index, repr(item.content), label, origin] = item.where
-    return described

@@ -6,7 +6,6 @@ import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
@@ -18,6 +17,7 @@ from annotated_types import Ge, Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.annotations import AnnotatedImage
+from p2pftl.data.bags import group_rows
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Cohort, Sample, Window
 from p2pftl.data.dicom.box_table import BoxKey
@@ -47,8 +47,6 @@ from p2pftl.data.findings import (
 )
 from p2pftl.data.manifest import Manifest, check_has_table, read_manifest
 from p2pftl.data.slice_geometry import compute_letterbox_placement, find_plane
-from p2pftl.data.sources import by_patient
-from p2pftl.data.sources.dicom_patients import divide_slices
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.listing import (
     NO_ROW,
@@ -57,7 +55,6 @@ from p2pftl.data.sources.listing import (
     Listing,
 )
 from p2pftl.data.stored_scan import Rescanner
-from p2pftl.data.tables import Table
 
 LESION_CLASSES = ("no lesion", "lesion")
 _IDS = attrgetter("header.patient", "header.study", "header.series", "header.instance")
@@ -139,57 +136,11 @@ class Dicom(DicomSource, FileSource):
                 notes=notes,
             )
             notes.findings += manifest.findings
-        self._resolve_label_source()  # fails before any file is read
+        label = self._resolve_label_source()  # fails before any file is read
         files = reader.list_dicom_files(self.path, manifest)
-        return self._list_files(reader, files, manifest, self._read_annotations())
-
-    def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
-        """Divide the files, the lines of the table and the boxes by patient."""
-        by_patient.refuse_blocks(self.block)
-        table = None
-        if self.manifest:
-            table = by_patient.read_private_table(self.manifest)
-        boxed = self._read_annotations()
-        patients = divide_slices(self.path, table, self._make_patient_reader(FolderReader))
-        readers: dict[str, by_patient.PatientReader | DataError] = {}
-        for key, own in patients.items():
-            if isinstance(own, DataError):
-                readers[key] = own
-                continue
-            paths = [*dict.fromkeys(entry.file.path for entry in own.slices)]
-            lines = by_patient.keep_lines(table, own.lines) if table else None
-            places = _collect_box_keys(own.slices) if boxed else set()
-            places |= {(name, None) for name, _ in places}
-            boxes = {place: boxed[place] for place in places if place in boxed}
-            readers[key] = partial(self._read_patient, paths, lines, boxes)
-        return readers
-
-    def _read_patient(
-        self, paths: Sequence[Path], table: Table | None, boxed: _Annotations
-    ) -> Listing:
-        reader = self._make_patient_reader(FolderReader)
-        manifest = None
-        if table:
-            manifest = by_patient.parse_patient_table(table, self.path, self, allow_ids=True)
-        files = reader.list_dicom_files(self.path, manifest, paths)
-        return self._list_files(reader, files, manifest, boxed)
-
-    def _read_annotations(self) -> _Annotations:
-        if self._resolve_label_source() != "boxes":
-            return {}
-        return read_slice_annotations(
-            self.boxes or "", self.path, per_patient=self.independent_patients
-        )
-
-    def _list_files(
-        self,
-        reader: FolderReader,
-        files: Sequence[ListedFile],
-        manifest: Manifest | None,
-        boxed: _Annotations,
-    ) -> Listing:
-        notes = reader.notes
-        label = self._resolve_label_source()
+        boxed: _Annotations = {}
+        if label == "boxes":
+            boxed = read_slice_annotations(self.boxes or "", self.path, notes=notes)
         # Read the headers, select the series, and decode their pixels.
         slices = reader.read_headers(files)
         slices.sort(key=_IDS)  # so that file names do not decide which duplicate is kept
@@ -197,7 +148,7 @@ class Dicom(DicomSource, FileSource):
             slices = reader.match_slices_to_manifest(slices, manifest)
         if is_box_table(self.boxes or "") and not manifest:
             _check_boxes_have_slices(boxed, slices, notes)
-        slices = reader.check_pixels(reader.choose_series(slices), self.size)
+        slices = reader.check_pixels(_choose_series_by_patient(slices, reader), self.size)
         # Assign labels and patients.
         slices = _drop_slices_with_faulty_boxes(slices, boxed, notes)
         entries = dict(self._list_items(label, slices, manifest, boxed, notes))
@@ -295,7 +246,7 @@ class Dicom(DicomSource, FileSource):
         if not labelled:
             raise notes.make_no_usable_data_error("CT slice", self.path)
         entries = [entry for entry, _ in labelled]
-        keys = _find_patients(entries, manifest, notes, self.independent_patients)
+        keys = _find_patients(entries, manifest, notes, self)
         return [(_make_item(*own, key), own[0]) for own, key in zip(labelled, keys, strict=True)]
 
     def _read_labels(
@@ -376,6 +327,19 @@ class _SliceListing(Listing):
         notes.add_counted_warning(codes.SERIES_SELECTION, problem, several, len(studies), "studies")
 
 
+def _get_own_key(entry: ListedSlice) -> str:
+    return identify_patient_alone(entry.header, (entry.row or NO_ROW).patient)
+
+
+def _choose_series_by_patient(
+    slices: Sequence[ListedSlice], reader: FolderReader
+) -> list[ListedSlice]:
+    """Apply the series filter to each patient alone, even if two have the same study UID."""
+    patients = ([slices[row] for row in rows] for rows in group_rows(map(_get_own_key, slices)))
+    chosen = [entry for own in patients for entry in reader.choose_series(own)]
+    return sorted(chosen, key=_IDS)
+
+
 def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
     is_named_in_table = entry.row and entry.row.patient
     return ListedItem(
@@ -396,6 +360,7 @@ def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
         lacks_patient_id=not is_named_in_table and is_placeholder_id(entry.header.patient),
         signature=entry.signature,
         line=entry.row.where if entry.row else "",
+        key=_get_own_key(entry)[1:],  # as written, so that spellings can be compared
     )
 
 
@@ -403,7 +368,7 @@ def _find_patients(
     slices: Sequence[ListedSlice],
     manifest: Manifest | None,
     notes: WarningCollector,
-    independent: bool,
+    source: Dicom,
 ) -> list[str]:
     """Return the patient key of each slice, and record warnings for uncertain keys.
 
@@ -414,14 +379,15 @@ def _find_patients(
     headers = [entry.header for entry in slices]
     keys, guesses = identify_patients(headers, names)
     if manifest and manifest.id_field == "patient" and SHARED_ID in guesses:
-        raise DataError(
+        error = DataError(
             codes.INVALID_MANIFEST,
             "the manifest names patients by PatientID, but several institutions use the same ids",
             where="data.manifest",
             fix="name folders (column file) or StudyInstanceUID; if they are the same people, add a"
             " column patient",
         )
-    if independent:
+        source.refuse_cohort(error, notes)
+    if source.independent_patients:
         return [*map(identify_patient_alone, headers, names)]
     notes.reasons["slices"] += guesses
     return keys

@@ -1,7 +1,7 @@
 """Clean the items of any data source that reads files.
 
 A source only finds and reads its items. `FileSource.list_samples` applies all rules that compare
-one item with another. With `independent_patients`, it gets one patient at a time, see
+one item with another. With `independent_patients`, it applies them to one patient at a time, see
 `by_patient`.
 """
 
@@ -12,15 +12,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.class_names import unify_spellings
 from p2pftl.data.cohort import Catalogue, SiteSource
 from p2pftl.data.dicom.folder import COPY
-from p2pftl.data.files import natural_sort_key
-from p2pftl.data.findings import SkipReason, WarningCollector
+from p2pftl.data.findings import SkipReason
 from p2pftl.data.patients import merge_linked_patient_keys
-from p2pftl.data.sources import by_patient, name_groups
+from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
     drop_test_copies,
@@ -52,14 +50,10 @@ class FileSource(SiteSource):
 
     @abstractmethod
     def find_items(self) -> Listing:
-        """Find and decode the images or volumes, and record the faults of single files."""
+        """Find and decode the images or volumes, and record the faults of single files.
 
-    @abstractmethod
-    def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
-        """Return a reader for each patient's key, which holds only that patient's input.
-
-        Raises:
-            DataError: E165 or E306 if the input cannot be divided
+        An item must depend only on its own row, its files and the settings. If one row does affect
+        another, record one of `WarningCollector.objections`.
         """
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
@@ -68,14 +62,10 @@ class FileSource(SiteSource):
         Raises:
             DataError: E301 without usable items, E302, E305, E306, E333, and those of `find_items`
         """
-        pattern = name_groups.read_group_pattern(self)
-        listing = self.find_items()
-        if pattern:
-            name_groups.group_by_names(listing, pattern)
         if self.independent_patients:
-            return self._list_each_patient(listing, pattern)
-        if pattern and not self.at_site:  # a site's split must not change when files are added
-            name_groups.discard_leaking_split(listing)
+            by_patient.refuse_blocks(getattr(self, "block", None))
+            return self._list_each_patient(self.find_items())
+        listing = self.find_items()
         notes = listing.notes
         self._unify_names(listing)
         found = listing.items
@@ -95,53 +85,34 @@ class FileSource(SiteSource):
             )
         return self._build_catalogue(listing, classes)
 
-    def _list_each_patient(
-        self, survey: Listing, pattern: name_groups.GroupPattern | None
-    ) -> Catalogue:
-        """Read and clean each patient alone. The survey only gives warnings and objections."""
-        notes = survey.notes
-        classes = self._name_classes_of_survey(survey)
-        division = self.divide_by_patient(classes)
-        readers = {key: own for key, own in division.items() if not isinstance(own, DataError)}
-        keys = sorted(readers, key=lambda key: (natural_sort_key(key), key))
-        patients = [own for key in keys if (own := by_patient.read_patient(key, readers[key]))]
-        if pattern:
-            patients = name_groups.join_separate_listings(patients, pattern)
-        items = [item for own in patients for item in self._clean_patient(own, classes, notes)]
-        by_patient.sort_like_survey(items, survey)
+    def _list_each_patient(self, listing: Listing) -> Catalogue:
+        """Clean each patient alone. What compares patients gives only warnings and objections."""
+        notes = listing.notes
+        classes = listing.classes
+        if classes is None:
+            # The spellings that the other patients prefer must not relabel an item.
+            copies = replace(listing, items=[*map(replace, listing.items)])
+            notes.findings += unify_label_spellings(copies.items, self, listing.unit)
+            classes = self.get_declared_classes() or copies.assign_labels(self)
+        kept = set()
+        for own in by_patient.group_by_key(listing):
+            kept.update(self._clean_patient(replace(listing, items=own), classes))
+        listing.items = [item for item in listing.items if item in kept]
         notes.raise_collected_errors()
-        listing = replace(survey, items=items)
-        objection = next((own for own in division.values() if isinstance(own, DataError)), None)
-        objection = by_patient.object_to_guessed_table(notes.findings) or objection
-        try:
-            by_patient.check_readings_agree(survey, patients)
-            by_patient.check_patients_are_distinct(listing, self)
-            by_patient.check_classes_are_common(listing, self)
-        except DataError as error:
-            objection = objection or error.with_traceback(None)
-        if not items:
-            thing = survey.unit.removesuffix("s")
-            raise objection or notes.make_no_usable_data_error(thing, survey.where)
-        by_patient.number_bags(items)
-        if survey.copies is not CopyRule.REPORT:
-            by_patient.replace_keys_by_pseudonyms(items)
+        objection = by_patient.find_objection(listing, self)
+        if not listing.items:
+            thing = listing.unit.removesuffix("s")
+            raise objection or notes.make_no_usable_data_error(thing, listing.where)
+        if listing.copies is not CopyRule.REPORT:
+            by_patient.replace_keys_by_pseudonyms(listing.items)
+        listing.arrange_items()
+        if listing.manifest:
+            by_patient.form_bags(listing.items, listing.manifest)
         return replace(self._build_catalogue(listing, classes), objection=objection)
 
-    def _name_classes_of_survey(self, survey: Listing) -> tuple[str, ...]:
-        """Return the declared classes or else those of the data, and warn about spellings."""
-        if survey.classes is not None:
-            return survey.classes
-        survey.notes.findings += unify_label_spellings(survey.items, self, survey.unit)
-        return self.get_declared_classes() or survey.assign_labels(self)
-
-    def _clean_patient(
-        self, found: Listing, classes: tuple[str, ...], notes: WarningCollector
-    ) -> list[ListedItem]:
-        """Label one patient's items, resolve their conflicts and form their bags.
-
-        Faults are written to `notes`, which is not read.
-        """
-        own = replace(found, notes=notes)
+    def _clean_patient(self, own: Listing, classes: tuple[str, ...]) -> list[ListedItem]:
+        """Label one patient's items and resolve their conflicts. The notes are only written."""
+        notes = own.notes
         if own.classes is None and not self.targets:
             names = [item.class_name for item in own.items]
             names, _ = unify_spellings(names, [""] * len(names), classes, own.unit)
@@ -153,12 +124,7 @@ class FileSource(SiteSource):
                 item.label = classes.index(item.class_name)
         unify_site_spellings(own.items)
         self._resolve_copies(own)
-        own.items = keep_one_split_per_patient(own.items, notes, own.unit)
-        own.notes = WarningCollector()  # the survey gives the warnings of the next step
-        own.arrange_items()
-        if own.manifest:
-            group_into_bags(own.items, own.manifest, has_blocks=False)
-        return own.items
+        return keep_one_split_per_patient(own.items, notes, own.unit)
 
     def _build_catalogue(self, listing: Listing, classes: tuple[str, ...]) -> Catalogue:
         catalogue = build_catalogue(listing, classes, "grey" if self.is_grey else "HU")

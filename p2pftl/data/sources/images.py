@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
@@ -23,7 +22,6 @@ from p2pftl.data.archives import (
     open_file,
 )
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.cells import normalize_category
 from p2pftl.data.cohort import (
     Cohort,
     DataSource,
@@ -43,6 +41,7 @@ from p2pftl.data.findings import (
     DataWarning,
     SkipReason,
     WarningCollector,
+    make_unnamed_rows_error,
     raise_if_error,
 )
 from p2pftl.data.image_file import (
@@ -54,12 +53,10 @@ from p2pftl.data.manifest import (
     Manifest,
     ManifestRow,
     check_has_table,
-    list_table_paths,
 )
 from p2pftl.data.patients import (
     name_patient_by_path,
 )
-from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.layouts.class_folders import FolderLevels
 from p2pftl.data.sources.layouts.image_folder import (
@@ -67,17 +64,13 @@ from p2pftl.data.sources.layouts.image_folder import (
     ImageFolder,
     is_image,
     list_image_folder,
-    list_parent_folder_names,
     normalise_path,
 )
 from p2pftl.data.sources.layouts.label_tables import (
     TableReader,
     list_files_in_table,
-    merge_one_hot_columns,
 )
-from p2pftl.data.sources.layouts.labels import divide_class_folders, read_image_labels
-from p2pftl.data.sources.layouts.masks import is_named_as_mask
-from p2pftl.data.sources.layouts.names import find_split_in_path
+from p2pftl.data.sources.layouts.labels import read_image_labels
 from p2pftl.data.sources.listing import (
     NO_PATIENTS_NAMED,
     CopyRule,
@@ -87,7 +80,6 @@ from p2pftl.data.sources.listing import (
 )
 from p2pftl.data.sources.name_groups import NameGroupedSource
 from p2pftl.data.stored_scan import PixelSize, Rescanner, StoredScan
-from p2pftl.data.tables import Table
 
 MIN_GREY_LEVELS = 48  # out of 256, that 16-bit images must keep after conversion
 _OTHER_FORMAT = SkipReason(codes.UNREADABLE_IMAGE, "left out: not a supported image format")
@@ -198,48 +190,6 @@ class Images(FileSource, NameGroupedSource):
         self.check_images([*facts.values()], _STRETCHED if self.stretch else _FILLED, root, notes)
         return self._build_listing(rows, facts, manifest, notes)
 
-    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
-        """Divide the lines of the table, or else the class folders, by patient."""
-        by_patient.refuse_blocks(self.block)
-        root = self._root
-        if self.manifest:
-            table = by_patient.read_private_table(self.manifest)
-            tables = by_patient.divide_table(table, root, _find_key_of_unnamed_line)
-            return {
-                key: partial(self._read_patient_table, own, classes) for key, own in tables.items()
-            }
-        files = list_table_paths(str(root))
-        folder = ImageFolder(root, files, list_parent_folder_names(root, filter(is_image, files)))
-        rows = divide_class_folders(folder, self.folders, classes)
-        return {key: partial(self._read_patient, own, classes) for key, own in rows.items()}
-
-    @property
-    def _root(self) -> Path:
-        return normalise_path(self.path or Path(self.manifest or "").parent)
-
-    def _read_patient_table(self, table: Table, classes: Sequence[str]) -> Listing:
-        table = merge_one_hot_columns(table, self.targets)
-        manifest = by_patient.parse_patient_table(table, str(self._root), self)
-        if "split" not in table.columns:
-            folders = list_parent_folder_names(self._root, [row.file for row in manifest.rows])
-            rows = (replace(r, split=find_split_in_path(folders[r.file])) for r in manifest.rows)
-            manifest = replace(manifest, rows=tuple(rows))
-        return self._read_patient(manifest, classes)
-
-    def _read_patient(self, manifest: Manifest, classes: Sequence[str]) -> Listing:
-        notes = WarningCollector()
-        rows = _list_table_images(manifest, notes)
-        folders = list_parent_folder_names(self._root, [row.file for row in rows])
-        rows = [row for row in rows if not is_named_as_mask(row.file, folders[row.file], classes)]
-        files = [ListedFile(row.file, row.where) for row in rows]
-        results = self.open_patient_cache().decode_and_index(self.decoder, files)
-        facts = {
-            row.file: result
-            for row, result in zip(rows, results, strict=True)
-            if isinstance(result, ImageMetadata)
-        }
-        return self._build_listing(rows, facts, manifest, notes)
-
     def _build_listing(
         self,
         rows: list[ManifestRow],
@@ -258,12 +208,19 @@ class Images(FileSource, NameGroupedSource):
             for row, key in zip(rows, keys, strict=True)
             if row.file in facts
         ]
-        for item in items:  # an operator knows a patient folder by its own name
-            folder = item.names[0].rpartition("/")[2]
+        for item in items:
+            is_named = item.row.patient and item.row.patient not in lines
+            item.key = item.row.patient if is_named else item.row.bag or item.names[0]
+            folder = item.names[0].rpartition("/")[2]  # an operator knows a folder by its own name
             if folder in item.file.parent.parts:
                 item.given_ids = (*item.names, folder)
+                # Plain numbers start anew in each folder. Any other name is one person everywhere.
+                if not (self.manifest or folder.isdecimal()):
+                    item.key = folder
         for item, line in zip(items, _find_lines(items, manifest), strict=True):
             item.line = line
+        if len({bool(row.patient if group == "patient" else row.bag) for row in rows}) > 1:
+            notes.objections.append(make_unnamed_rows_error(root))
         if group != "patient":
             notes.findings.append(self._explain_missing_patients(group))
         return Listing(
@@ -390,7 +347,7 @@ class Images(FileSource, NameGroupedSource):
         Raises:
             DataError: E330 for 16-bit images that would be clipped or lose their contrast
         """
-        self._check_contrast(facts, root)
+        self._check_contrast(facts, root, notes)
         notes.totals["images"] = len(facts)
         reasons = notes.reasons["images"]
         reasons += [reason for image in facts for reason in image.reasons]
@@ -405,7 +362,9 @@ class Images(FileSource, NameGroupedSource):
         window = {"hu_window": self.hu_window} if self.hu_window else {}
         return {"stretch": self.stretch, "deep_range": self.value_range_16bit, **ranges, **window}
 
-    def _check_contrast(self, facts: Sequence[ImageMetadata], root: str) -> None:
+    def _check_contrast(
+        self, facts: Sequence[ImageMetadata], root: str, notes: WarningCollector
+    ) -> None:
         ranges = np.array([image.deep_range for image in facts if image.deep_range])
         if not len(ranges):
             return
@@ -429,7 +388,8 @@ class Images(FileSource, NameGroupedSource):
         else:
             offset = 1024
         fix += f"; for lungs in files of HU + {offset} use [{offset - 550}, 1500]"
-        raise DataError(codes.UNREADABLE_IMAGE, f"16-bit images {problem}", where=root, fix=fix)
+        error = DataError(codes.UNREADABLE_IMAGE, f"16-bit images {problem}", where=root, fix=fix)
+        self.refuse_cohort(error, notes)
 
     def _assign_patients(self, rows: Sequence[ManifestRow]) -> tuple[Group, list[str]]:
         """Group images for splitting; return the kind of grouping and each image's group."""
@@ -469,11 +429,6 @@ def check_ct_pictures_are_grey(source: DataSource) -> None:
         problem = "a CT window is declared, but the images are read in colour"
         fix = "set data.colour: false, or remove data.hu_window"
         raise DataError(codes.UNREADABLE_IMAGE, problem, where="data.hu_window", fix=fix)
-
-
-def _find_key_of_unnamed_line(path: Path, cells: Mapping[str, str]) -> str:
-    """Return a line's study or series, or else its path, to stand in for the patient."""
-    return normalize_category(cells.get("study", cells.get("series", ""))) or str(path)
 
 
 def _make_item(row: ManifestRow, image: ImageMetadata, patient: str, name: str) -> ListedItem:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
 from typing import Annotated, ClassVar, cast
 
 import numpy as np
@@ -17,9 +16,8 @@ from p2pftl.data.bags import group_rows
 from p2pftl.data.cache.decode_cache import DecodedItem
 from p2pftl.data.cohort import Cohort, Sample, Window
 from p2pftl.data.findings import SkipReason, WarningCollector
-from p2pftl.data.manifest import Manifest, ManifestRow, read_manifest
+from p2pftl.data.manifest import ManifestRow, read_manifest
 from p2pftl.data.patients import name_patient_by_path
-from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.listing import (
     ListedItem,
     Listing,
@@ -29,10 +27,8 @@ from p2pftl.data.sources.volume_source import (
     VolumeSample,
     VolumeSource,
     build_volume_listing,
-    object_to_mixed_folders,
 )
 from p2pftl.data.stored_scan import Rescanner
-from p2pftl.data.tables import Table
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_foreground_box, resample_image
 from p2pftl.data.volumes.volume_finder import VOLUME_FILE, VolumeFinder
@@ -138,21 +134,6 @@ class LabelledVolumes(VolumeSource):
             further=self.columns,
             notes=finder.notes,
         )
-        return self._list_volumes(manifest, finder)
-
-    def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
-        """Divide the lines of the table by their column `patient`, PatientID or path."""
-        root = Path(self.path or Path(self.manifest).parent).expanduser()
-        table = by_patient.read_private_table(self.manifest)
-        tables = by_patient.divide_table(table, root, lambda path, _: self._find_patient_key(path))
-        readers = {key: partial(self._read_patient, own) for key, own in tables.items()}
-        return object_to_mixed_folders(readers)
-
-    def _read_patient(self, table: Table) -> Listing:
-        manifest = by_patient.parse_patient_table(table, self.path, self)
-        return self._list_volumes(manifest, self._make_patient_reader(VolumeFinder))
-
-    def _list_volumes(self, manifest: Manifest, finder: VolumeFinder) -> Listing:
         notes = finder.notes
         lines = len(manifest.rows)
         notes.findings += manifest.findings
@@ -215,6 +196,7 @@ class LabelledVolumes(VolumeSource):
             make_sample=partial(VolumeSample, files=files, checksum=facts.checksum),
             slice_mm=float(np.median(facts.geometry.thicknesses)),
             signature=facts.signature,
+            key=row.patient or str(row.file),
         )
 
     def _make_decoder(self) -> BoxDecoder:
@@ -264,5 +246,5 @@ def _drop_repeated_volumes(
                 dropped.update(group)
             fix = f"it is already in {first.where}; keep one of the lines"
             error = DataError(codes.INVALID_MANIFEST, problem, where=row.where, fix=fix)
-            notes.record_fault("lines", error, file=row.file, other_file=first.file)
+            notes.record_conflict(error, file=row.file, other_file=first.file)
     return [volume for k, volume in enumerate(found) if k not in dropped]

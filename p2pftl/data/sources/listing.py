@@ -49,6 +49,8 @@ class ListedItem:
         line: location of the manifest line that lists the item or its folder
         given_ids: the patient's IDs in the table or the path, if `names` spells them otherwise
         header_id: the PatientID, in which capitals and leading zeros are significant
+        key: the patient according to the item's own row and files, as written there, or "" if
+            that is `patient`. Differential privacy protects each key.
     """
 
     file: Path
@@ -73,6 +75,7 @@ class ListedItem:
     line: str = ""
     given_ids: Sequence[str] = ()
     header_id: str = ""
+    key: str = ""
 
 
 class CopyRule(Enum):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -110,21 +109,6 @@ def group_by_names(listing: Listing, pattern: GroupPattern) -> None:
         notes.findings[:] = [
             w for w in notes.findings if not w.problem.startswith(NO_PATIENTS_NAMED)
         ]
-
-
-def join_separate_listings(listings: Sequence[Listing], pattern: GroupPattern) -> list[Listing]:
-    """Return one listing for each group of images that were read alone, see `by_patient`."""
-    groups: dict[str, Listing] = {}
-    for listing in listings:
-        for item in listing.items:
-            key = pattern.find_key(item.file)
-            if key:
-                item.patient = _name_group(key)
-                item.names = (item.patient, *item.names)
-            unit = pattern.unit if key else listing.group
-            own = groups.setdefault(item.patient, replace(listing, items=[], group=unit))
-            own.items.append(item)
-    return [*groups.values()]
 
 
 def discard_leaking_split(listing: Listing) -> None:

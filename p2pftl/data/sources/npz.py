@@ -38,7 +38,6 @@ from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.near_copies import SIGNATURE_BYTES, compute_signature
 from p2pftl.data.npz_file import COUNT_CAP, open_array, read_npz
 from p2pftl.data.patients import hash_pixels
-from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.listing import CopyRule, ListedItem, Listing, explain_missing_patients
 from p2pftl.data.volumes.signature import compute_volume_signature
@@ -136,21 +135,6 @@ class Npz(FileSource):
             group="image",
             is_colour=self.reads_colour,
         )
-
-    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
-        """Give each row a reader, because an archive names no patients."""
-        parts = [_Part(self.path, name) for name in ARCHIVE_PARTS]
-
-        def read_row(item: ListedItem) -> Listing:
-            return Listing([item], WarningCollector(), "images", self.path, classes, group="image")
-
-        return {
-            item.patient: partial(read_row, item)
-            for part, decoded in zip(
-                parts, self.open_cache().load(self._decoder, parts), strict=True
-            )
-            for item in self._list_part(part.name, decoded)
-        }
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read pixels as uint8 [N, size, size], [N, 3, size, size] or [N, slices, size, size].

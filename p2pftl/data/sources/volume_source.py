@@ -5,14 +5,13 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Annotated, Any, cast
 
 from annotated_types import Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.cache.decode_cache import DecodedItem, ListedFile
+from p2pftl.data.cache.decode_cache import DecodedItem
 from p2pftl.data.cohort import Sample
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.patient_ids import (
@@ -22,7 +21,6 @@ from p2pftl.data.dicom.patient_ids import (
     remove_institution_suffix,
 )
 from p2pftl.data.findings import summarize_skip_reasons
-from p2pftl.data.sources.by_patient import Division
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.listing import (
     ListedItem,
@@ -40,7 +38,6 @@ from p2pftl.data.volumes.volume_reader import (
 )
 
 Spacing = Annotated[float, Interval(ge=0.1, le=50)]
-_SEVERAL_IDS = "\0"  # a key that no patient or path has
 
 
 @dataclass(frozen=True)
@@ -77,22 +74,6 @@ class VolumeSource(DicomSource, FileSource):
         require_volume_readers()
         return self._make_reader(VolumeFinder)
 
-    def _find_patient_key(self, path: Path) -> str:
-        """Return the PatientID of the volumes in a file or folder, or else the path.
-
-        A folder with several PatientIDs gets a key that `object_to_mixed_folders` recognises.
-        """
-        finder = self._make_patient_reader(VolumeFinder)
-        files = []
-        with finder.notes.skip_on_error("lines"):
-            kinds = finder.identify_files(path, "")
-            files = [ListedFile(file, "") for file, kind in kinds.items() if kind.name == "CT"]
-        ids = {entry.header.patient for entry in finder.read_headers(files)}
-        ids = {one for one in ids if not is_placeholder_id(one)}
-        if len(ids) > 1:
-            return _SEVERAL_IDS
-        return min(ids, default=str(path))
-
     def _load(
         self, decoder: VolumeDecoder[Any], samples: Sequence[Sample]
     ) -> Iterator[DecodedItem[Any]]:
@@ -104,16 +85,6 @@ class VolumeSource(DicomSource, FileSource):
             if decoded.facts.checksum != sample.checksum:
                 raise make_files_changed_error(sample.files.where)
             yield decoded
-
-
-def object_to_mixed_folders(readers: Division) -> Division:
-    """Replace the reader of the folders that have several PatientIDs by the objection E306."""
-    if _SEVERAL_IDS not in readers:
-        return readers
-    problem = "one folder has several PatientIDs, but differential privacy needs one"
-    fix = "give each patient a folder, or name the patients in a column patient"
-    error = DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
-    return {**readers, _SEVERAL_IDS: error}
 
 
 def build_volume_listing(
@@ -145,6 +116,14 @@ def build_volume_listing(
         items[k].dicom_patient = link
         items[k].names = (f"DICOM {remove_institution_suffix(link)}", *items[k].names)
         items[k].lacks_patient_id = is_placeholder_id(unnamed[k].patient)
+        if not items[k].lacks_patient_id:
+            items[k].key = unnamed[k].patient
+    owners = {(items[k].file, items[k].key) for k in unnamed}
+    if len(owners) > len(dict(owners)):
+        problem = "one folder has several PatientIDs, but differential privacy needs one"
+        fix = "give each patient a folder, or name the patients in a column patient"
+        error = DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
+        finder.notes.objections.append(error)
     finder.notes.findings += summarize_skip_reasons(guesses, len(items), "volumes")
     finder.notes.totals[finder.unit] = finder.volume_count
     return Listing(

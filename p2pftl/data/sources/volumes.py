@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -24,7 +24,6 @@ from p2pftl.data.image_file import FORMATS
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.npz_file import is_npz
 from p2pftl.data.patients import name_patient_by_path
-from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.layouts.image_folder import is_image, normalise_path
 from p2pftl.data.sources.layouts.picture_cases import list_picture_cases
 from p2pftl.data.sources.listing import ListedItem, Listing, explain_missing_patients
@@ -34,7 +33,6 @@ from p2pftl.data.sources.volume_source import (
     VolumeSample,
     VolumeSource,
     build_volume_listing,
-    object_to_mixed_folders,
 )
 from p2pftl.data.volumes.accounts import VoxelOutcome, explain_mask_changes, format_counts
 from p2pftl.data.volumes.case_reader import (
@@ -184,8 +182,7 @@ class Volumes(VolumeSource, NameGroupedSource):
         """
         finder = self._make_reader(VolumeFinder) if self.pictures else self._make_finder()
         try:
-            listing = self._list_cases(finder.notes)
-            return self._list_volumes(listing, range(len(listing.cases)), finder)
+            return self._list_volumes(self._list_cases(finder.notes), finder)
         except DataError:
             if self.pictures or not _holds_only_pictures(self.path):
                 raise
@@ -201,51 +198,17 @@ class Volumes(VolumeSource, NameGroupedSource):
         cases = cast("Sequence[_CaseSample]", catalogue.samples)
         return replace(catalogue, samples=tuple(replace(one, nested=nested) for one in cases))
 
-    def divide_by_patient(self, classes: tuple[str, ...]) -> by_patient.Division:
-        """Divide the cases by their column `patient`, PatientID or path."""
-        # The survey reports the faulty lines.
-        listing = self._list_cases(WarningCollector(), per_patient=True)
+    def _list_volumes(self, listing: CaseList, finder: VolumeFinder) -> Listing:
         if listing.guess:
             problem = f"{listing.guess}, but differential privacy must not rely on a guess"
             fix = "list the pictures in a table with the columns image,mask,patient,split"
-            raise DataError(codes.PRIVACY_LEAK, problem, where="data", fix=fix)
-        indices = defaultdict(list)
-        for index, case in enumerate(listing.cases):
-            if listing.names_patients or case.row:
-                key = case.patient
-            else:
-                key = str(case.image) if self.pictures else self._find_patient_key(case.image)
-            indices[key].append(index)
-        readers = {
-            key: partial(
-                self._read_patient,
-                replace(listing, cases=tuple(listing.cases[k] for k in own)),
-                own,
-            )
-            for key, own in indices.items()
-        }
-        if listing.has_unnamed_lines:
-            problem = "some lines name no patient, but differential privacy needs all or none"
-            fix = "fill the column patient, or remove it"
-            return {
-                **readers,
-                "": DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix),
-            }
-        return object_to_mixed_folders(readers)
-
-    def _read_patient(self, listing: CaseList, indices: Sequence[int]) -> Listing:
-        return self._list_volumes(listing, indices, self._make_patient_reader(VolumeFinder))
-
-    def _list_volumes(
-        self, listing: CaseList, indices: Sequence[int], finder: VolumeFinder
-    ) -> Listing:
-        """List the volumes of some cases, whose positions in the data set are `indices`."""
+            error = DataError(codes.PRIVACY_LEAK, problem, where="data", fix=fix)
+            finder.notes.objections.append(error)
         decoder = self._make_decoder(listing)
         patterns = decoder.patterns
         finder.unit = "images" if self.pictures else "volumes"
         finder.notes.findings += listing.findings
         cases = self._index_cases(listing, decoder, finder)
-        cases = [replace(own, index=indices[own.index]) for own in cases]
         finder.notes.findings += explain_mask_changes(
             [own.facts.account for own in cases], finder.unit
         )
@@ -393,11 +356,12 @@ class Volumes(VolumeSource, NameGroupedSource):
             ),
             slice_mm=0.0 if self.pictures else thickness,
             signature=own.facts.volume.signature,
+            key=case.patient if is_named or case.row else str(case.image),
         )
 
-    def _list_cases(self, notes: WarningCollector, *, per_patient: bool = False) -> CaseList:
+    def _list_cases(self, notes: WarningCollector) -> CaseList:
         read = list_picture_cases if self.pictures else partial(list_cases, site_by=self.site_by)
-        listing = read(self.path, self.manifest, notes=notes, per_patient=per_patient)
+        listing = read(self.path, self.manifest, notes=notes)
         return listing.select_sites(self.sites)
 
     def _index_cases(
@@ -423,7 +387,7 @@ class Volumes(VolumeSource, NameGroupedSource):
         volumes = [files for _, _, files in found]
         decoded = finder.cache.decode_and_index(decoder, volumes)
         # A structure is known in a case if it has a mask there or is declared complete.
-        complete = {*self.complete, *_find_complete(listing, decoder.patterns, decoded)}
+        complete = {*self.complete, *_find_complete(listing, decoder.patterns)}
         cases: dict[int, _ListedCase] = {}
         results: list[VolumeMetadata | DataError] = []
         for k, ((index, case, files), facts) in enumerate(zip(found, decoded, strict=True)):
@@ -526,14 +490,12 @@ def _take_most_common(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
     return dict(pair for pair, _ in reversed(Counter(pairs).most_common()))
 
 
-def _find_complete(
-    listing: CaseList, patterns: Mapping[str, str], decoded: Sequence[CaseMetadata | DataError]
-) -> set[str]:
-    """Return the names of the segmented structures, but only for a fully annotated data set."""
+def _find_complete(listing: CaseList, patterns: Mapping[str, str]) -> set[str]:
+    """Return the structures that a fully annotated data set declares, by name or by mask value."""
     if not listing.complete:
         return set()
-    found = {name for facts in decoded if isinstance(facts, CaseMetadata) for name in facts.boxes}
-    return found | _match_labels(patterns, listing.labels)
+    values = [str(value) for own in listing.labels.values() for value in own]
+    return _match_labels(patterns, [*listing.labels, *values, *listing.structures])
 
 
 def _find_nesting(cases: Sequence[_ListedCase], names: Sequence[str]) -> dict[str, list[str]]:

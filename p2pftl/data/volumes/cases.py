@@ -16,7 +16,7 @@ from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.archives import find_archive
 from p2pftl.data.cells import normalize_category
 from p2pftl.data.files import list_files, natural_sort_key
-from p2pftl.data.findings import DataWarning, WarningCollector
+from p2pftl.data.findings import DataWarning, WarningCollector, make_unnamed_rows_error
 from p2pftl.data.image_file import FORMATS
 from p2pftl.data.manifest import TEXT_CAP, parse_split, read_json, resolve_cell_path
 from p2pftl.data.tables import Table, read_table
@@ -81,7 +81,6 @@ class CaseList:
         complete: whether every structure was checked in every case, so that none is unknown
         structures: names of the mask files, if the data set has one file per structure
         channel: index of the CT channel, if the data set has several channels
-        has_unnamed_lines: whether a table's column `patient` has an empty cell
         guess: what was decided by comparing the cases, which differential privacy forbids, or ""
     """
 
@@ -92,7 +91,6 @@ class CaseList:
     complete: bool = False
     structures: tuple[str, ...] = ()
     channel: int | None = None
-    has_unnamed_lines: bool = False
     guess: str = ""
 
     def find_small_sites(self) -> list[str]:
@@ -136,8 +134,6 @@ def list_cases(
     table: str | None,
     site_by: SiteKind = "institute",
     notes: WarningCollector | None = None,
-    *,
-    per_patient: bool = False,
 ) -> CaseList:
     """List the cases of a data set without opening volumes.
 
@@ -145,20 +141,19 @@ def list_cases(
         path: folder of the files, or a table
         table: CSV table whose files are relative to `path`, or None
         notes: records the faulty lines of a table. By default they are an error.
-        per_patient: whether each line is read alone, and may repeat another patient's image
 
     Raises:
         DataError: E301, E307, E308, E330, E334
     """
     root = Path(path).expanduser()
     if table:
-        return _read_cases_table(table, root, notes, per_patient)
+        return _read_cases_table(table, root, notes)
     if root.is_file():
-        return _read_cases_table(path, root.parent, notes, per_patient)
+        return _read_cases_table(path, root.parent, notes)
     if (root / NNUNET_FILE).is_file():
         return _list_nnunet_cases(path, root)
     if is_totalsegmentator(root):
-        return _list_totalsegmentator_cases(root, site_by, notes, per_patient)
+        return _list_totalsegmentator_cases(root, site_by, notes)
     # In any other layout, each subfolder or zip file holds one patient.
     files = list_files(path)
     folders = sorted(
@@ -214,20 +209,11 @@ def _parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) -
     return Case(where, image, mask, patient, site, split, structures, None, tuple(more))
 
 
-def _read_lines(table: str, per_patient: bool) -> Table:
-    content = read_table(table, allow_ragged=True)
-    if per_patient and content.line_break:
-        raise content.line_break
-    return content
-
-
-def _read_cases_table(
-    table: str, root: Path, notes: WarningCollector | None, per_patient: bool
-) -> CaseList:
+def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) -> CaseList:
     """Read the cases from a CSV table with the columns TABLE_COLUMNS."""
     cases = []
-    images: dict[tuple[str, Path], int] = {}
-    content = _read_lines(table, per_patient)
+    images: dict[Path, int] = {}
+    content = read_table(table, allow_ragged=True)
     content.refuse_synonyms(("file", "patient", "site", "split"))
     content.require_columns(("file", "mask"), TABLE_COLUMNS)
     collector = notes or WarningCollector("refuse")
@@ -235,11 +221,12 @@ def _read_cases_table(
     for number, cells in content.lines:
         with collector.skip_on_error("lines", file=root / cells["file"]):
             case = _parse_case(cells, root, table, number)
-            owner = cells.get("patient", "") if per_patient else ""
-            if (first := images.setdefault((owner, case.image), number)) != number:
+            if (first := images.setdefault(case.image, number)) != number:
                 problem = "the same image is in an earlier line"
                 fix = f"it is already in line {first}; keep one of the lines"
-                raise DataError(codes.INVALID_MANIFEST, problem, where=case.where, fix=fix)
+                error = DataError(codes.INVALID_MANIFEST, problem, where=case.where, fix=fix)
+                collector.record_conflict(error, file=case.image)
+                continue
             cases.append(case)
     if notes is None:
         collector.raise_collected_errors()
@@ -260,8 +247,8 @@ def _read_cases_table(
         warnings += (
             DataWarning(codes.PATIENT_IDENTITY, problem, unnamed, len(content.lines), "lines"),
         )
-    has_gaps = names_patients and unnamed > 0
-    return CaseList(tuple(cases), {}, warnings, names_patients, has_unnamed_lines=has_gaps)
+        collector.objections.append(make_unnamed_rows_error(table))
+    return CaseList(tuple(cases), {}, warnings, names_patients)
 
 
 def _list_nnunet_cases(path: str, root: Path) -> CaseList:
@@ -377,7 +364,7 @@ def is_totalsegmentator(root: Path) -> bool:
 
 
 def _list_totalsegmentator_cases(
-    root: Path, site_by: SiteKind, notes: WarningCollector | None, per_patient: bool
+    root: Path, site_by: SiteKind, notes: WarningCollector | None
 ) -> CaseList:
     """List the TotalSegmentator cases that have both a row in meta.csv and a volume.
 
@@ -388,7 +375,7 @@ def _list_totalsegmentator_cases(
     Raises:
         DataError: E301 if there is no such case; E334 for an error in the table
     """
-    table = _read_lines(str(root / META_FILE), per_patient)
+    table = read_table(str(root / META_FILE), allow_ragged=True)
     if site_by == "scanner" and not {*_SITE_COLUMNS[site_by]} <= {*table.columns}:
         problem = "the table lacks the column manufacturer or scanner_model"
         fix = "use version 2 of the data set or a later one, or set site_by: institute"

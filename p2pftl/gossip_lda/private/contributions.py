@@ -1,7 +1,7 @@
 """Compute the releases before their noise, as sums of one function over patients.
 
 Each function receives the rows of one patient and public values, and returns a vector of length at
-most 1. The rows depend on no other patient: `data.sources.by_patient` reads each patient alone, and
+most 1. The rows depend on no other patient: `data.sources.by_patient` keeps them independent, and
 `compute_embeddings` embeds each image alone. Adding or removing a patient therefore changes a sum
 by at most 1.
 """

@@ -7,7 +7,7 @@ organiser has the images. The other members have their fingerprints, in the proj
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import compress
 from pathlib import Path
 
@@ -15,8 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import is_folder
 from p2pftl.data.cohort import Catalogue, SampleIdentity
-from p2pftl.data.manifest import list_table_paths
-from p2pftl.data.sources.by_patient import locate_lines
+from p2pftl.data.manifest import list_table_paths, resolve_cell_path
 from p2pftl.data.tables import read_table
 from p2pftl.hospital.holdout import find_recorded_parts
 from p2pftl.hospital.ledger.ledger_file import has_ledger, open_transaction, read_decisions
@@ -87,6 +86,10 @@ def _list_twin_places(twin: SiteTwin) -> list[Path]:
     root = Path(twin.path or Path(twin.manifest).parent)
     if Path(twin.manifest).is_file():
         table = read_table(twin.manifest, allow_ragged=True)
-        if "file" in table.columns:
-            return [*locate_lines(table, root).values()]
+        if "file" in table.columns and "mask" not in table.columns:
+            places = []
+            for _, cells in table.lines:
+                with suppress(DataError):  # the listing reports it
+                    places.append(resolve_cell_path(cells["file"], root, ""))
+            return places
     return [root]

@@ -24,10 +24,9 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.plugins.registry import find_policy, list_policies
 from p2pftl.data.bags import Pooling, group_rows
 from p2pftl.data.cohort import Sample, SiteSource, list_bags, number_patients
-from p2pftl.data.findings import WarningCollector
-from p2pftl.data.sources import by_patient, dicom_patients
-from p2pftl.data.sources.listing import ListedItem
-from p2pftl.data.volumes.cases import list_cases
+from p2pftl.data.manifest import Manifest
+from p2pftl.data.sources import by_patient, dicom
+from p2pftl.data.sources.listing import ListedItem, group_into_bags
 from p2pftl.experiments.runner.model_card import describe_models
 from p2pftl.gossip_lda.private.contributions import sum_patient_histograms, sum_patient_statistics
 from p2pftl.hospital import site_plan
@@ -227,8 +226,6 @@ def test_sensitivity_holds_for_many_dirty_cohorts_live_and_simulated(
         ("picture table", "simulated", "two labels"),
         ("picture table", "unsealed", "blank image"),
         ("picture table", "sealed", "foreign copies"),
-        ("picture table", "sealed", "foreign lines"),
-        ("picture table", "sealed", "only scanner"),
         ("dicom headers", "unsealed", "institutions"),
     ],
 )
@@ -242,13 +239,20 @@ def test_dirty_patient_is_accepted_and_changes_only_their_own_term(
 
 @pytest.mark.parametrize("mode", ["unsealed", "simulated"])
 @pytest.mark.parametrize(
-    ("fault", "code"), [("second id", "E305"), ("id spelling", "E306"), ("only scanner", "E165")]
+    ("fault", "code"),
+    [
+        ("second id", "E305"),
+        ("id spelling", "E306"),
+        ("only scanner", "E334"),
+        ("no id", "E334"),
+        ("foreign lines", "E334"),
+    ],
 )
 def test_cohort_that_needs_a_decision_across_patients_is_refused(
     tmp_path: Path, mode: str, fault: str, code: str
 ) -> None:
     with pytest.raises(DataError, match=code):
-        Bench(tmp_path, "picture table").load(make_scans(1) + make_scans(2, [fault]), mode)
+        Bench(tmp_path, "picture table").load(make_scans(1) + make_scans(PERSON, [fault]), mode)
 
 
 def add_column(table: bytes, name: bytes, cells: Sequence[bytes]) -> bytes:
@@ -269,16 +273,6 @@ def test_paired_stray_quotes_that_hide_a_line_are_refused(
     with pytest.raises(DataError, match="E334") as failure:
         Bench(tmp_path, layout).load(scans, mode, lambda old: add_column(old, b"note", [b'"'] * 2))
     assert failure.value.where.endswith("table.csv:2")
-
-
-def test_one_line_does_not_decide_whether_a_column_splits_the_other_cases(tmp_path: Path) -> None:
-    table = tmp_path / "table.csv"
-    splits = []
-    for added in ("", "c,c,3,test\n"):
-        table.write_text(f"image,mask,patient,subset\na,a,1,test\nb,b,2,lung\n{added}")
-        cases = list_cases(str(table), None, notes=WarningCollector(), per_patient=True).cases
-        splits.append([(case.patient, case.split) for case in cases[:2]])
-    assert splits == [[("1", "test"), ("2", "")]] * 2
 
 
 def add_first_line(table: bytes, patient: bytes) -> bytes:
@@ -319,7 +313,7 @@ def test_table_whose_meaning_one_more_line_would_change_is_refused(tmp_path: Pat
         return text.replace(b"file,patient", b"filename,PatientID")
 
     scans = [make_scans(person)[0] for person in range(1, 5)]
-    with pytest.raises(DataError, match="E306"):
+    with pytest.raises(DataError, match="E335"):
         Bench(tmp_path, "dicom table").load(scans, "unsealed", rename)
 
 
@@ -332,15 +326,10 @@ def test_folder_with_accession_number_of_two_patients_is_refused(tmp_path: Path)
 def test_property_fails_if_one_study_decides_the_pooling_of_all(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    number_bags = by_patient.number_bags
+    def pool_all_or_none(items: Sequence[ListedItem], manifest: Manifest) -> None:
+        group_into_bags(items, manifest, has_blocks=False)
 
-    def pool_all_or_none(items: Sequence[ListedItem]) -> None:
-        if not all(item.place for item in items):
-            for item in items:
-                item.place = None
-        number_bags(items)
-
-    monkeypatch.setattr(by_patient, "number_bags", pool_all_or_none)
+    monkeypatch.setattr(by_patient, "form_bags", pool_all_or_none)
     assert (Bench(tmp_path, "picture table").measure_change("sealed", ["two labels"]) or 0) > 2
 
 
@@ -348,7 +337,7 @@ def test_property_fails_if_institutions_divide_a_patient(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        dicom_patients, "identify_patient_alone", lambda one: f"1{one.patient}{one.institution}"
+        dicom, "identify_patient_alone", lambda one, _: f"1{one.patient}{one.institution}"
     )
     assert (Bench(tmp_path, "dicom headers").measure_change("sealed", ["institutions"]) or 0) > 1.4
 

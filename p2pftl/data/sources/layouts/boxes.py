@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -18,11 +18,9 @@ from p2pftl.data.sources.layouts.box_files import read_voc_boxes, read_yolo_boxe
 from p2pftl.data.sources.layouts.coco_file import has_coco_boxes, read_coco_file
 from p2pftl.data.sources.layouts.image_folder import (
     ImageFolder,
-    list_parent_folder_names,
     normalise_path,
 )
 from p2pftl.data.sources.layouts.label_tables import TableReader
-from p2pftl.data.sources.layouts.names import find_split_in_path
 
 _NOT_ANNOTATED = SkipReason(codes.INVALID_LABEL, "left out: not covered by the annotations")
 
@@ -64,36 +62,6 @@ def read_box_annotations(
             fix="name its file or folder by `p2pftl new --labels PATH` or data.annotations",
         )
     return _add_origins(folder, _clean_boxes(found[0], classes), notes)
-
-
-def divide_coco_files(
-    found: BoxAnnotations, folder: ImageFolder, classes: Sequence[str]
-) -> dict[str, dict[int, AnnotatedImage]]:
-    """Read the files of `found` without comparing entries, and divide the images by patient.
-
-    Returns:
-        The images of each patient or unnamed file, by their position among all images.
-
-    Raises:
-        DataError: E165 for another format than COCO, E333 for a faulty entry
-    """
-    if found.format != "COCO":
-        problem = f"{found.format} files name no patients, which differential privacy needs"
-        fix = 'convert them to a COCO file, and add "patient" to its images'
-        raise DataError(codes.PRIVACY_LEAK, problem, where="data.annotations", fix=fix)
-    images = []
-    for path, split in folder.find_splits_of_files(found.files).items():
-        boxes = _clean_boxes(read_coco_file(path, "data.annotations", folder, split), classes)
-        default = split if len(found.files) > 1 else ""
-        images += [replace(image, split=image.split or default) for image in boxes.images]
-    folders = list_parent_folder_names(folder.root, [image.file for image in images])
-    patients: dict[str, dict[int, AnnotatedImage]] = defaultdict(dict)
-    for index, image in enumerate(images):
-        if image.error:  # skipping a repeated or ambiguous entry would let one patient oust another
-            raise image.error
-        image = replace(image, split=image.split or find_split_in_path(folders[image.file]))
-        patients[image.patient or str(image.file)][index] = image.select_categories(classes)
-    return patients
 
 
 def list_unannotated(folder: ImageFolder, boxes: BoxAnnotations) -> list[SkipReason]:

@@ -28,7 +28,6 @@ from p2pftl.data.sources.layouts.image_folder import (
     list_folders_along_path,
 )
 from p2pftl.data.sources.layouts.label_tables import TableReader
-from p2pftl.data.sources.layouts.names import find_split_in_path
 
 _NO_CLASS = SkipReason(codes.INVALID_LABEL, "left out: not in a class folder")
 
@@ -108,27 +107,6 @@ def read_image_labels(
         rows = _add_origins(rows, reader)
     warnings = _warn_of_shared_patients(by_folder)
     return ImageLabels(Manifest(tuple(rows), warnings), left_out, class_folders=by_folder)
-
-
-def divide_class_folders(
-    folder: ImageFolder, levels: FolderLevels | None, classes: Collection[str]
-) -> dict[str, Manifest]:
-    """Label each image by its own path, and return the rows of each patient or unnamed image."""
-    by_names = {}
-    for names, image in {names: image for image, names in folder.images.items()}.items():
-        alone = ImageFolder(folder.root, [image], {image: names})
-        for label in read_class_folders(
-            alone, levels, classes, find_patients=False
-        ).labels.values():
-            by_names[names] = replace(label, split=find_split_in_path(names))
-    labels = {image: by_names[names] for image, names in folder.images.items() if names in by_names}
-    rows = defaultdict(list)
-    for row in _list_folder_rows(ClassFolders(levels or "class", labels), folder):
-        # Plain numbers start anew in each folder. Any other name is one person everywhere.
-        name = row.patient.rpartition("/")[2]
-        key = row.patient if name.isdecimal() else name
-        rows[key or str(row.file)].append(row)
-    return {key: Manifest(tuple(own)) for key, own in rows.items()}
 
 
 def make_ambiguous_folders_error(question: str, folder: ImageFolder) -> DataError:

@@ -48,9 +48,7 @@ _OTHER_FILE = SkipReason(codes.UNREADABLE_IMAGE, "left out: neither pictures nor
 _VAL_TRAINS = "the data have no part train, so the part val is used for training"
 
 
-def list_picture_cases(
-    path: str, table: str | None, notes: WarningCollector | None, *, per_patient: bool = False
-) -> CaseList:
+def list_picture_cases(path: str, table: str | None, notes: WarningCollector | None) -> CaseList:
     """List the pictures that have masks. The arguments are those of `list_cases`.
 
     Raises:
@@ -58,7 +56,7 @@ def list_picture_cases(
     """
     root = normalise_path(path)
     if table or root.suffix.lower() in TABLE_SUFFIXES or is_nnunet_folder(root):
-        listing = list_cases(path, table, notes=notes, per_patient=per_patient)
+        listing = list_cases(path, table, notes=notes)
         findings = tuple(one for one in listing.findings if one.code != codes.NOT_HOUNSFIELD)
         return replace(listing, cases=tuple(map(_name_masks, listing.cases)), findings=findings)
     notes = notes or WarningCollector()
