@@ -26,6 +26,7 @@ from p2pftl.data.columns import NO_COLUMNS, Columns
 from p2pftl.data.contrast import REFERENCE_KV
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.kernel_table import BuiltInKernel
+from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.stored_scan import Rescanner, StoredScan
 
 ProgressCallback = Callable[[int, int], None]
@@ -539,6 +540,8 @@ class SiteSource(DataSource):
         cache_folder: cache folder, "" for the default from `get_cache_folder`, or None to disable
             caching
         columns: the covariate and subgroup columns to read from the manifest
+        visible_files: absolute paths of the only files that may be used, or None for all. Other
+            files are missing from `list_files`, and `open_cache` does not decode them.
         classes_key: key of the scenario that declares the classes
     """
 
@@ -553,6 +556,9 @@ class SiteSource(DataSource):
         default="", kw_only=True, repr=False, compare=False, metadata={"key": False}
     )
     columns: Columns = field(default=NO_COLUMNS, kw_only=True, repr=False, metadata={"key": False})
+    visible_files: frozenset[str] | None = field(
+        default=None, kw_only=True, repr=False, metadata={"key": False}
+    )
     classes_key: ClassVar[str] = "classes"
 
     @property
@@ -563,8 +569,14 @@ class SiteSource(DataSource):
     def open_cache(self) -> DecodeCache:
         """Return the cache that holds this data source's decoded files."""
         if self.cache_folder is None:
-            return DecodeCache()
-        return DecodeCache(self.data_path or type(self).__name__, self.cache_folder)
+            return DecodeCache(visible_files=self.visible_files)
+        return DecodeCache(
+            self.data_path or type(self).__name__, self.cache_folder, self.visible_files
+        )
+
+    def list_files(self, root: str | Path, where: str = "") -> list[Path]:
+        """List the visible files under a folder or zip file, see `list_table_paths`."""
+        return [*filter(self.open_cache().is_visible, list_table_paths(root, where))]
 
     def refuse_cohort(self, error: DataError, notes: WarningCollector) -> None:
         """Raise an error that comes from comparing patients. With privacy, make it an objection."""

@@ -387,9 +387,9 @@ def resolve_cell_path(cell: str, folder: Path, where: str) -> Path:
     return path
 
 
-def list_table_paths(root: str) -> list[Path]:
+def list_table_paths(root: str | Path, where: str = "") -> list[Path]:
     """List the files under `root`, with paths normalised to match those of a manifest."""
-    files = list_files_and_zip_members(root)
+    files = list_files_and_zip_members(root, where)
     return [Path(os.path.normpath(file)) if ".." in file.parts else file for file in files]
 
 

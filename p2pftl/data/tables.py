@@ -11,16 +11,14 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import find_archive, open_file
 from p2pftl.data.cells import is_missing, strip_zero_decimals
 from p2pftl.data.column_aliases import SPLIT_NAMES, is_alias, simplify_column_name
@@ -44,10 +42,6 @@ _CODE_COLUMNS = (
 )
 _UNKNOWN_PATIENTS = ("none", "unknown", "?", "-", ".")
 _SAVE_AGAIN = "save the table as CSV UTF-8"
-
-LineTest = Callable[[Sequence[str]], bool]
-"""Tells whether the line with these cells is sealed."""
-_is_sealed: ContextVar[LineTest | None] = ContextVar("is_sealed", default=None)
 
 
 class GuessedEncodingWarning(DataWarning):
@@ -135,9 +129,7 @@ def read_table(name: str, *, allow_ragged: bool = False) -> Table:
     Raises:
         DataError: E301, E307, E308 or E334
     """
-    raw = _read_bytes(name)
-    sealed = _select_sealed_lines(raw, name)
-    text, warnings = sealed or _decode_text(raw, name)
+    text, warnings = _decode_text(_read_bytes(name), name)
     text, header, delimiter = _find_header(text)
     lines, line_break = _split_cells(text, delimiter, name)
     names = [cell.lower() for cell in lines.pop(0)[1]] if lines else []
@@ -172,63 +164,14 @@ def clean_cell(column: str, cell: str) -> str:
     return cell
 
 
-def list_written_lines(name: str) -> list[list[str]]:
-    """Return the cells of a table's header and lines. Errors are those of `read_table`."""
-    text, _, delimiter = _find_header(_decode_text(_read_bytes(name), name)[0])
-    return [cells for _, cells in _split_cells(text, delimiter, name)[0]]
+def read_table_text(name: str) -> tuple[str, str]:
+    """Return a table's text and its delimiter. A byte that cannot be decoded is replaced.
 
-
-@contextmanager
-def read_only_sealed_lines(is_sealed: LineTest) -> Iterator[None]:
-    """Make `read_table` skip all other lines of a table with a sealed header.
-
-    Whatever such a line holds, it then has no effect on how the sealed ones are read.
+    Raises:
+        DataError: E301, E307, E308 or E334
     """
-    token = _is_sealed.set(is_sealed)
-    try:
-        yield
-    finally:
-        _is_sealed.reset(token)
-
-
-def check_header_is_sealed(name: str) -> None:
-    """Raise E334 if, inside `read_only_sealed_lines`, all lines of a table would be read."""
-    if _select_sealed_lines(_read_bytes(name), name) is None:
-        problem = "the table's first line has changed after the seal"
-        fix = "restore the sealed columns, or run p2pftl site seal again"
-        raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=fix)
-
-
-def _select_sealed_lines(raw: bytes, name: str) -> tuple[str, tuple[DataWarning, ...]] | None:
-    """Return a table's text with its unsealed lines emptied, or None if it is not sealed."""
-    if (is_sealed := _is_sealed.get()) is None:
-        return None
-    text, _, delimiter = _find_header(_decode_text(raw, name, errors="replace")[0])
-    lines = io.StringIO(text, newline="").readlines()
-    kept: list[str] = []
-    seen = set()
-    skipped = 0
-    while len(kept) < len(lines):
-        # Each line gets a new reader, so that an open quote swallows no sealed line.
-        start = len(kept)
-        reader = csv.reader((lines[k] for k in range(start, len(lines))), delimiter=delimiter)
-        try:
-            cells = tuple(cell.strip() for cell in next(reader))
-        except csv.Error:
-            cells = (lines[start],)
-        if cells not in seen and is_sealed(cells):
-            seen.add(cells)
-            kept += lines[start : start + reader.line_num]
-        elif any(cells) and not seen:
-            return None
-        else:
-            skipped += any(cells) and cells not in seen
-            kept.append("\r\n")
-    problem = f"{format_count(skipped, 'table line')} left out, added or changed after the seal"
-    if skipped and len(seen) == 1:
-        fix = "restore the sealed table, or run p2pftl site seal again"
-        raise DataError(codes.INVALID_MANIFEST, f"{problem}; none is left", where=name, fix=fix)
-    return "".join(kept), (DataWarning(codes.INVALID_MANIFEST, problem),) if skipped else ()
+    text, _, delimiter = _find_header(_decode_text(_read_bytes(name), name, errors="replace")[0])
+    return text, delimiter
 
 
 def _find_header(text: str) -> tuple[str, str, str]:

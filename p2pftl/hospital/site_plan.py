@@ -43,11 +43,8 @@ from p2pftl.hospital.privacy.patients import (
     protects_patients,
     scope_file_names_to_twin,
 )
-from p2pftl.hospital.privacy.sealed_cohort import (
-    is_sealed,
-    keep_sealed_samples,
-    list_sealed_input,
-)
+from p2pftl.hospital.privacy.sealed_cohort import is_sealed, keep_sealed_samples
+from p2pftl.hospital.privacy.sealed_files import list_sealed_input
 from p2pftl.hospital.received import (
     check_models_for_pacs_results,
     list_received_studies,

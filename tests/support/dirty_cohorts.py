@@ -131,7 +131,7 @@ def write_cohort(folder: Path, layout: str, scans: Sequence[Scan]) -> dict[str, 
         return data | {"folders": "class/patient" if layout == "patient folders" else "class"}
     if use == "coco_boxes":
         _write_coco(folder / "boxes.json", files, scans)
-        return data | {"size": 64}
+        return data | {"size": 64, "annotations": str(folder / "boxes.json")}
     table = folder / "table.csv"
     lines = [*{repr(line): line for line in _list_lines(layout, files, scans)}.values()]
     with table.open("w") as stream:

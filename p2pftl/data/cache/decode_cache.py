@@ -17,7 +17,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterator, Mapping, Sequence, Set
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from importlib import metadata
 from pathlib import Path
@@ -26,6 +26,7 @@ from typing import Any, ClassVar, Generic, Protocol, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.cache_folder import (
@@ -148,10 +149,16 @@ class DecodeCache:
     Attributes:
         data: path of the data set, or None to disable caching and decode on every use
         folder: cache folder, or "" for the default from `get_cache_folder`
+        visible_files: see `SiteSource`
     """
 
     data: str | None = None
     folder: str = ""
+    visible_files: frozenset[str] | None = field(default=None, repr=False)
+
+    def is_visible(self, file: Path) -> bool:
+        """Return whether a file may be listed and decoded."""
+        return self.visible_files is None or os.path.abspath(file) in self.visible_files
 
     def decode_and_index(
         self, decoder: Decoder[Item, Facts], items: Sequence[Item]
@@ -159,16 +166,21 @@ class DecodeCache:
         """Decode and cache any new files, and return each item's metadata or decoding error.
 
         Cache entries of files that no longer exist are deleted, so pass all items of a decoder in
-        one call.
+        one call. An item with a file that is not visible gets the error E301.
 
         Raises:
             DataError: E307 or E509 if the cache cannot be written
             UsageError: E610 if a process dies
         """
-        store = _EntryStore(self, decoder)
+        store = _EntryStore(replace(self, visible_files=None), decoder)  # each worker gets a copy
         slots = [store.get_entry_path(item) for item in items]
         store.delete_orphaned_entries({slot.name for slot in slots})
         results = [store.read_metadata(slot) for slot in slots]
+        if self.visible_files is not None:
+            for row, item in enumerate(items):
+                if not all(map(self.is_visible, decoder.list_files(item))):
+                    problem = "a file is new, changed or missing"
+                    results[row] = DataError(codes.DATA_NOT_FOUND, problem, where=item.where)
         missing = [row for row, result in enumerate(results) if result is _MISSING]
         # Decode the items that have no valid cache entry.
         with closing(store.build_entries([slots[row] for row in missing])) as built:

@@ -44,9 +44,6 @@ COPY = SkipReason(codes.DUPLICATE_IMAGE, "left out: copies of other slices")
 _SHARED_ACCESSION = SkipReason(
     codes.INVALID_MANIFEST, "left out: several patients have their accession number"
 )
-_UNSEALED = SkipReason(
-    codes.INVALID_SITE, "left out: added or moved after the seal; p2pftl site seal includes them"
-)
 _BURNT_IN = SkipReason(codes.BURNED_IN_TEXT, "are derived and may have text burnt in: inspect them")
 _UNSPECIFIED = SkipReason(
     codes.NOT_HOUNSFIELD, "are treated as HU because assume_hu is set; their header names no unit"
@@ -79,7 +76,6 @@ class FolderReader:
     kernels: Mapping[str, KernelGroup] = field(default_factory=dict)
     cache: DecodeCache = field(default_factory=DecodeCache)
     choice: SeriesChoice = field(default_factory=SeriesChoice)
-    unsealed: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
         self.notes = WarningCollector(self.broken, self.cache.save_fault_list)
@@ -90,7 +86,7 @@ class FolderReader:
         Raises:
             DataError: E301, E307, E308
         """
-        paths = list_table_paths(root)
+        paths = [*filter(self.cache.is_visible, list_table_paths(root))]
         rows = {row.file: row for row in manifest.rows if not row.id} if manifest else {}
         others = self.find_non_dicom_files([path for path in paths if path not in rows])
 
@@ -144,9 +140,6 @@ class FolderReader:
         """Read the DICOM headers, and return the CT slices that show patients."""
         slices: list[ListedSlice] = []
         for file, headers in zip(files, self._index_headers(files), strict=True):
-            if self.unsealed and os.path.abspath(file.path) in self.unsealed:
-                self.notes.reasons["files"].append(_UNSEALED)
-                continue
             with self.notes.skip_on_error("files", file=file.path):
                 self._check_patient_hu(raise_if_error(headers), file.where)
                 named = map(self._name_kernel, raise_if_error(headers))
@@ -315,7 +308,6 @@ class DicomSource(SiteSource):
             unspecified
         original_kernel: reconstruction kernel of the images whose header or column `kernel` names
             no known one. It is needed only to rescan them with another kernel.
-        unsealed: absolute paths of the files that came after a site's seal, and are not read
     """
 
     series: SeriesChoice | None = None
@@ -323,7 +315,6 @@ class DicomSource(SiteSource):
     broken: Literal["refuse", "skip"] = "refuse"
     assume_hu: bool = False
     original_kernel: str | None = None
-    unsealed: frozenset[str] = field(default=frozenset(), repr=False, metadata={"key": False})
     has_ct_window: ClassVar[bool] = True
 
     @property
@@ -353,9 +344,7 @@ class DicomSource(SiteSource):
 
     def _make_reader(self, kind: type[_Reader]) -> _Reader:
         choice = self.series or SeriesChoice()
-        return kind(
-            self.broken, self.assume_hu, self.kernels, self.open_cache(), choice, self.unsealed
-        )
+        return kind(self.broken, self.assume_hu, self.kernels, self.open_cache(), choice)
 
 
 def group_by_series(slices: Sequence[ListedSlice]) -> list[list[ListedSlice]]:

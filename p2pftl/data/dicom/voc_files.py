@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,6 +22,8 @@ from p2pftl.data.files import (
 )
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.tables import TABLE_SUFFIXES
+
+_Lister = Callable[[str], list[Path]]
 
 
 def list_annotation_lookup_keys(header: SliceHeader, file: str | Path) -> list[BoxKey]:
@@ -49,15 +51,18 @@ def read_slice_annotations(
     root: str,
     wanted: Container[BoxKey] | None = None,
     notes: WarningCollector | None = None,
+    list_files: _Lister = list_files_and_zip_members,
 ) -> dict[BoxKey, AnnotatedImage]:
     """Read the boxes of the slices in `root` with `read_box_table`, or from Pascal VOC files."""
     if is_box_table(boxes):
         return read_box_table(boxes, root, notes)
-    return read_voc_slice_annotations(boxes, wanted)
+    return read_voc_slice_annotations(boxes, wanted, list_files)
 
 
 def read_voc_slice_annotations(
-    folder: str, wanted: Container[BoxKey] | None = None
+    folder: str,
+    wanted: Container[BoxKey] | None = None,
+    list_files: _Lister = list_files_and_zip_members,
 ) -> dict[BoxKey, AnnotatedImage]:
     """Read the Pascal VOC files in `folder`, and return those that have a box or an `error`.
 
@@ -65,11 +70,12 @@ def read_voc_slice_annotations(
 
     Args:
         wanted: keys of the files to open; None for all
+        list_files: lists the folder, such as `SiteSource.list_files`
 
     Raises:
         DataError: E301; E333 for a file whose name refers to frame 0
     """
-    paths = [path for path in list_files_and_zip_members(folder) if path.suffix.lower() == ".xml"]
+    paths = [path for path in list_files(folder) if path.suffix.lower() == ".xml"]
     boxed: dict[BoxKey, AnnotatedImage] = {}
     for number, path in enumerate(paths, 1):
         where = describe_file_by_position(folder, number, len(paths))

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
-from typing import Annotated, ClassVar, Literal, NamedTuple
+from typing import Annotated, ClassVar, Literal, NamedTuple, cast
 
 import numpy as np
 from annotated_types import Ge, Interval
@@ -103,6 +103,13 @@ class _SliceBoxes(NamedTuple):
     doubts: Sequence[SkipReason] = ()
 
 
+@dataclass(frozen=True)
+class _SliceSample(Sample):
+    """A slice with the boxes that were listed, so that a later edit of their table is not read."""
+
+    boxes: _SliceBoxes = field(kw_only=True, compare=False, repr=False)
+
+
 @dataclass(repr=False, eq=False, kw_only=True)
 class _BoxListing(Listing):
     """Images with boxes. `kinds` holds the result of `_number_boxes` by `ListedItem.index`."""
@@ -166,7 +173,9 @@ class DicomBoxes(DicomSource):
         contents = [
             (catalogue.checksum, own.found.tolist(), *own.ignored.tolist()) for own in boxes
         ]
-        return replace(catalogue, checksum=hash_samples(catalogue.samples, contents))
+        pairs = zip(catalogue.samples, boxes, strict=True)
+        samples = tuple(_SliceSample(**vars(sample), boxes=own) for sample, own in pairs)
+        return replace(catalogue, samples=samples, checksum=hash_samples(samples, contents))
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] int16 HU.
@@ -176,7 +185,7 @@ class DicomBoxes(DicomSource):
         """
         cohort = self._slices.read(samples)
         headers = self._read_headers(samples)
-        boxes = self._read_boxes(samples, headers)
+        boxes = [sample.boxes for sample in cast("Sequence[_SliceSample]", samples)]
         spacings = tuple(max(header.extent) / self.size for header in headers)
         spacings = spacings if all(header.spacing for header in headers) else ()
         kinds = tuple(np.ones(len(own.found), np.int64) for own in boxes)
@@ -199,7 +208,7 @@ class DicomBoxes(DicomSource):
         wanted = {
             key for header, file in slices for key in list_annotation_lookup_keys(header, file)
         }
-        annotations = read_slice_annotations(self.boxes, self.path, wanted)
+        annotations = read_slice_annotations(self.boxes, self.path, wanted, None, self.list_files)
         return [
             _place_slice_boxes(get_slice_annotation(annotations, header, file), header, self.size)
             for header, file in slices
@@ -344,7 +353,7 @@ class CocoBoxes(FileSource, NameGroupedSource):
     def _read_annotations(self, notes: WarningCollector) -> BoxAnnotations:
         """Read the boxes, and check that they have the declared classes."""
         where = self.annotations or self.path
-        folder = list_image_folder(self.path)
+        folder = list_image_folder(self.path, files=self.list_files(self.path))
         annotations = read_box_annotations(folder, self.annotations, notes, self.classes)
         if annotations is None:
             problem = "found no COCO, Pascal VOC or YOLO boxes for the images"

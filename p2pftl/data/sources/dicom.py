@@ -140,7 +140,9 @@ class Dicom(DicomSource, FileSource):
         files = reader.list_dicom_files(self.path, manifest)
         boxed: _Annotations = {}
         if label == "boxes":
-            boxed = read_slice_annotations(self.boxes or "", self.path, notes=notes)
+            boxed = read_slice_annotations(
+                self.boxes or "", self.path, None, notes, self.list_files
+            )
         # Read the headers, select the series, and decode their pixels.
         slices = reader.read_headers(files)
         slices.sort(key=_IDS)  # so that file names do not decide which duplicate is kept

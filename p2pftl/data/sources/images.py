@@ -18,7 +18,6 @@ from p2pftl.data.archives import (
     explain_unsupported_file,
     find_archive,
     is_folder,
-    list_files_and_zip_members,
     open_file,
 )
 from p2pftl.data.cache.decode_cache import ListedFile
@@ -319,7 +318,9 @@ class Images(FileSource, NameGroupedSource):
                 fix="put each image in the folder of its class, or add a table file,label",
             )
         # Files of other formats in class folders have been counted above.
-        rows = _list_table_images(manifest, WarningCollector() if labels.class_folders else notes)
+        rows = _list_table_images(
+            manifest, self, WarningCollector() if labels.class_folders else notes
+        )
         named = {row.file for row in manifest.rows}
         return [r for r in rows if r.file in named or r.file not in folder.left_out], manifest
 
@@ -331,6 +332,8 @@ class Images(FileSource, NameGroupedSource):
             path = path.parent
         elif find_archive(path) and not is_folder(path):
             open_file(path, root, FILE_CAP)  # raises the specific error for a bad zip file
+        if files is None:
+            files = self.list_files(path)
         return list_image_folder(path, self.classes or (), files=files)
 
     def check_images(
@@ -484,7 +487,9 @@ def _check_other_files(folder: ImageFolder, root: str, notes: WarningCollector) 
     select_images(folder.files, root, notes)
 
 
-def _list_table_images(manifest: Manifest, notes: WarningCollector) -> list[ManifestRow]:
+def _list_table_images(
+    manifest: Manifest, source: Images, notes: WarningCollector
+) -> list[ManifestRow]:
     """Expand manifest rows into one row per image, treating a listed folder as one patient."""
     rows = manifest.rows
     named = {row.file: row for row in rows if not is_folder(row.file)}
@@ -492,7 +497,7 @@ def _list_table_images(manifest: Manifest, notes: WarningCollector) -> list[Mani
     for row in sorted(rows, key=lambda row: -len(row.file.parts)):
         if row.file in named:
             continue
-        found = list_files_and_zip_members(row.file, row.where)
+        found = source.list_files(row.file, row.where)
         files = select_images(found, row.where, notes)
         if not files:
             problem = "the folder named in the manifest has no image"

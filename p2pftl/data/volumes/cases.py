@@ -19,7 +19,7 @@ from p2pftl.data.files import list_files, natural_sort_key
 from p2pftl.data.findings import DataWarning, WarningCollector, make_unnamed_rows_error
 from p2pftl.data.image_file import FORMATS
 from p2pftl.data.manifest import TEXT_CAP, parse_split, read_json, resolve_cell_path
-from p2pftl.data.tables import Table, read_table
+from p2pftl.data.tables import TABLE_SUFFIXES, Table, read_table
 from p2pftl.data.volumes.formats import get_stem, is_volume_file
 from p2pftl.data.volumes.pictures import ArrayRow
 
@@ -146,10 +146,10 @@ def list_cases(
         DataError: E301, E307, E308, E330, E334
     """
     root = Path(path).expanduser()
-    if table:
-        return _read_cases_table(table, root, notes)
-    if root.is_file():
-        return _read_cases_table(path, root.parent, notes)
+    if table or root.is_file():
+        is_table = not table or root.suffix.lower() in TABLE_SUFFIXES
+        folder = root.parent if is_table else root
+        return _read_cases_table(table or path, folder, notes)
     if (root / NNUNET_FILE).is_file():
         return _list_nnunet_cases(path, root)
     if is_totalsegmentator(root):

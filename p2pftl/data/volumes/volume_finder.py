@@ -11,14 +11,14 @@ from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.archives import expand_archives, explain_unsupported_file, find_archive
+from p2pftl.data.archives import explain_unsupported_file, find_archive, list_files_and_zip_members
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Window
 from p2pftl.data.dicom.folder import COPY, FolderReader, ListedSlice, group_by_series
 from p2pftl.data.dicom.pixels import read_hounsfield
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.files import check_regular_file, list_files
+from p2pftl.data.files import check_regular_file
 from p2pftl.data.findings import DataWarning, SkipReason, Unit, raise_if_error
 from p2pftl.data.volumes.dicom_series import FileKind, KindDecoder, explain_invalid_series
 from p2pftl.data.volumes.formats import get_stem, is_volume_file
@@ -73,7 +73,9 @@ class VolumeFinder(FolderReader):
         for path, where in dict(places).items():
             if path not in self._kinds:
                 try:
-                    listed[path] = [ListedFile(file, where) for file in _list_place(path, where)]
+                    listed[path] = [
+                        ListedFile(file, where) for file in self._list_place(path, where)
+                    ]
                 except DataError as error:
                     self._kinds[path] = error
         if not listed:
@@ -210,6 +212,13 @@ class VolumeFinder(FolderReader):
         """Return the warnings about the volumes that `check_volumes` has accepted."""
         return [self._count_volumes(*own) for own in sorted(self._doubts.items())]
 
+    def _list_place(self, path: Path, where: str) -> list[Path]:
+        """List the visible files in a folder or zip file, or just `path` if it is a plain file."""
+        if path.is_dir() or find_archive(path):
+            return [*filter(self.cache.is_visible, list_files_and_zip_members(path, where))]
+        check_regular_file(path, where)
+        return [path]
+
     def _count_volumes(self, reason: SkipReason, numbers: Sequence[int]) -> DataWarning:
         """Build one warning for all volumes with the same problem, without naming any file."""
         total = self.volume_count
@@ -285,10 +294,3 @@ def _drop_odd_slices(slices: Sequence[ListedSlice]) -> tuple[ListedSlice, ...]:
         slices[k] for k in select_consistent_slices([entry.header for entry in slices], are_equal)
     )
     return () if explain_invalid_series([entry.header for entry in stack]) else stack
-
-
-def _list_place(path: Path, where: str) -> list[Path]:
-    """List all files in a folder or zip file, or just `path` if it is a plain file."""
-    if not path.is_dir() and not find_archive(path):
-        check_regular_file(path, where)
-    return expand_archives(list_files(path, where) if path.is_dir() else [path])

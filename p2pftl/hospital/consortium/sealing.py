@@ -49,7 +49,8 @@ from p2pftl.hospital.privacy.patients import (
     needs_patient_ids,
     protects_patients,
 )
-from p2pftl.hospital.privacy.sealed_cohort import hash_samples, list_files_to_seal
+from p2pftl.hospital.privacy.sealed_cohort import hash_samples
+from p2pftl.hospital.privacy.sealed_files import list_files_to_seal
 from p2pftl.hospital.privacy.twin_ledger import TrainingPatients
 from p2pftl.hospital.received import list_received_studies, use_received_studies
 from p2pftl.hospital.site_plan import (

@@ -41,9 +41,13 @@ class Seal(StrictModel):
 
 
 class SealedFiles(StrictModel):
-    """Keyed hashes of each twin's DICOM paths and table lines at the time of the seal.
+    """Keyed hashes of each twin's files and rows at the time of the seal, see `sealed_files`.
 
     They are not part of `Seal`, which a waiting node reads every second.
+
+    Attributes:
+        paths: the hashes of each file's name, timestamps and content
+        lines: the hash of each table line and COCO entry
     """
 
     paths: dict[Name, frozenset[bytes]]

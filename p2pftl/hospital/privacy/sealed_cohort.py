@@ -3,31 +3,21 @@
 A patient pays for a private release only once in an experiment, so the release must wait until the
 cohort is complete. A seal lists each series or image with its label. Data that are added or
 relabelled later stay out until the next seal. Data that are withdrawn leave at once.
+
+`sealed_files` hides the later rows and files from the listing itself.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import partial
-from pathlib import Path
 from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Catalogue, DataSource, Sample, Shard
-from p2pftl.data.dicom.folder import DicomSource
-from p2pftl.data.manifest import list_table_paths
-from p2pftl.data.tables import (
-    TABLE_SUFFIXES,
-    check_header_is_sealed,
-    list_written_lines,
-    read_only_sealed_lines,
-)
-from p2pftl.hospital.holdout import list_site_samples
-from p2pftl.hospital.membership.decisions import DecisionStore, Seal, SealedFiles
+from p2pftl.data.cohort import Catalogue, Sample, Shard
+from p2pftl.hospital.membership.decisions import DecisionStore, Seal
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.privacy.patients import compute_keyed_hash
 
@@ -108,68 +98,6 @@ def is_sealed(site: Site, twin: str) -> bool:
     """Return whether the operator has sealed a fixed list of samples for a twin."""
     seal = DecisionStore(site.folder, site.experiment).read_cohort_seal()
     return bool(get_sealed_data_hashes(seal, twin))
-
-
-def list_files_to_seal(site: Site, source: DataSource) -> SealedFiles:
-    """List the present table lines and DICOM files of the twins that read folders."""
-    twins = [name for name, twin in site.config.twins.items() if not twin.learns_from_scanner]
-    dicom_twins = twins if isinstance(source, DicomSource) else []
-    return SealedFiles(
-        paths={name: frozenset(_hash_paths(site, name)) for name in dicom_twins},
-        lines={name: _hash_table_lines(site, name) for name in twins},
-    )
-
-
-def list_sealed_input(source: DataSource, seed: int, site: Site, twin: str) -> Catalogue:
-    """List a sealed twin's samples without the table lines and DICOM files that came later.
-
-    A new line could change how the whole table is read. A new DICOM file could join the line of a
-    sealed patient, which it finds by its folder or header.
-
-    Raises:
-        DataError: E334 if a table's header has changed, or any error of reading the data
-    """
-    sealed = DecisionStore(site.folder, site.experiment).read_sealed_files()
-    if sealed and twin in sealed.paths and isinstance(source, DicomSource):
-        present = _hash_paths(site, twin)
-        late = present.keys() - sealed.paths[twin]
-        source = replace(source, unsealed=frozenset(os.path.abspath(present[key]) for key in late))
-    lines = sealed.lines.get(twin, ()) if sealed else ()
-    secret = site.secret
-    with read_only_sealed_lines(lambda cells: _hash_line(secret, cells) in lines):
-        if lines:
-            for table in _list_tables(site, twin):
-                check_header_is_sealed(table)
-        return list_site_samples(source, seed)
-
-
-def _list_tables(site: Site, twin: str) -> list[str]:
-    settings = site.config.twins[twin]
-    others = filter(None, (settings.path, settings.boxes))
-    tables = [settings.manifest, *(one for one in others if one.lower().endswith(TABLE_SUFFIXES))]
-    return [*filter(None, tables)]
-
-
-def _hash_table_lines(site: Site, twin: str) -> frozenset[bytes]:
-    lines = (cells for table in _list_tables(site, twin) for cells in list_written_lines(table))
-    return frozenset(map(partial(_hash_line, site.secret), lines))
-
-
-def _hash_line(secret: bytes, cells: Sequence[str]) -> bytes:
-    return compute_keyed_hash(secret, b"line", ascii([*cells]).encode())
-
-
-def _hash_paths(site: Site, twin: str) -> dict[bytes, Path]:
-    """Map a keyed hash to each file of a twin. The hashes survive a move of the whole folder."""
-    settings = site.config.twins[twin]
-    root = Path(settings.path or settings.manifest or "").expanduser()
-    if root.is_file() and root.suffix.lower() != ".zip":  # a table beside its files
-        root = root.parent
-    secret = site.secret
-    return {
-        compute_keyed_hash(secret, b"path", os.fsencode(os.path.relpath(file, root))): file
-        for file in list_table_paths(str(root))
-    }
 
 
 def hash_samples(site: Site, catalogue: Catalogue) -> list[bytes]:

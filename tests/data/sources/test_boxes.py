@@ -247,7 +247,8 @@ def test_pascal_voc_boxes_are_rescaled_with_resized_slice(tmp_path: Path) -> Non
         "<annotation>",
     ):
         (voc / "1.2.3.1.xml").write_text(wrong)
-        catch_boxes_error(lambda: source.read(catalogue.samples), "E333")
+        catch_boxes_error(lambda: source.list_samples({}, 0), "E333")
+    assert source.read(catalogue.samples).boxes[1].tolist() == [[16, 8, 32, 24]]  # as listed
 
 
 def test_dicom_boxes_follow_stated_image_size_and_difficult_flag(tmp_path: Path) -> None:

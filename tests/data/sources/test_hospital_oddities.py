@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.events import RunPlanned
 from p2pftl.data.class_names import unify_spellings
 from p2pftl.data.dicom.series_choice import SeriesChoice
@@ -77,12 +77,10 @@ def test_dicom_deduplication_is_independent_of_file_names(tmp_path: Path) -> Non
     assert results[0] == results[1]
 
 
-@pytest.mark.parametrize(("column", "patients"), [("Patient ID", 1), ("age", 2)])
-def test_manifest_reads_patient_column_under_another_name(
-    tmp_path: Path, column: str, patients: int
-) -> None:
-    table = write_table(folder(tmp_path, 2), f"file,label,{column}\na,ill,1\nb,well,1")
-    assert count_patients(Images(manifest=table).list_samples({}, 0)) == patients
+def test_manifest_refuses_patient_column_under_another_name(tmp_path: Path) -> None:
+    table = write_table(folder(tmp_path, 2), "file,label,Patient ID\na,ill,1\nb,well,1")
+    with pytest.raises(DataError, match="E335"):
+        Images(manifest=table).list_samples({}, 0)
 
 
 def test_table_ids_match_dicom_ids_as_numbers_only_if_unambiguous(tmp_path: Path) -> None:

@@ -229,8 +229,8 @@ def test_mask_without_its_picture_is_not_given_to_another_patient(
 def test_with_privacy_one_picture_cannot_take_the_mask_of_another(tmp_path: Path) -> None:
     write_pictures(tmp_path, "other/{}.png")
     save(tmp_path / "images/0.png", make_picture(99)[0])
-    with pytest.raises(DataError, match="E165"):
-        make_source(tmp_path, independent_patients=True, broken="skip").list_samples({}, 0)
+    catalogue = make_source(tmp_path, independent_patients=True, broken="skip").list_samples({}, 0)
+    assert str(catalogue.objection).startswith("E165")
 
 
 @pytest.mark.parametrize("is_private", [False, True])

@@ -7,13 +7,16 @@ every image has its own random embedding, so that a second changed patient excee
 from __future__ import annotations
 
 import itertools
+import json
+import os
+import shutil
 import zlib
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -22,6 +25,7 @@ from hypothesis import strategies as st
 
 from p2pftl.core.errors import DataError
 from p2pftl.core.plugins.registry import find_policy, list_policies
+from p2pftl.data.archives import open_file
 from p2pftl.data.bags import Pooling, group_rows
 from p2pftl.data.cohort import Sample, SiteSource, list_bags, number_patients
 from p2pftl.data.manifest import Manifest
@@ -32,8 +36,9 @@ from p2pftl.gossip_lda.private.contributions import sum_patient_histograms, sum_
 from p2pftl.hospital import site_plan
 from p2pftl.hospital.ledger.exclusions import record_withdrawn_samples
 from p2pftl.hospital.live_scenario import load_scenario_from_dict
-from p2pftl.hospital.membership.site import SiteLimits, SiteTwin, create_site
-from p2pftl.hospital.privacy import sealed_cohort
+from p2pftl.hospital.membership.decisions import DecisionStore, Seal
+from p2pftl.hospital.membership.site import Site, SiteLimits, SiteTwin, create_site
+from p2pftl.hospital.privacy import sealed_files
 from p2pftl.hospital.privacy.sealed_cohort import hash_samples
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.lda.site_rows import SiteRows
@@ -63,12 +68,13 @@ TASKS: dict[str, dict[str, Any]] = {
     "coco_boxes": DETECTION,
 }
 LINES_WITHOUT_PATIENT = ("dicom headers", "dicom volumes", "dicom boxes")
-# Once a cohort is sealed, nothing is refused. These faults then give one person several IDs.
-WRONG_IDS = {"second id", "id spelling", "no id"}
+MODES = ("unsealed", "sealed", "late")
+"""A cohort that is checked, checked and sealed, or sealed before `PERSON` gains the faults."""
+OVERWRITES = ("foreign file", "foreign id", "foreign study", "truncated", "deleted", "folder")
 
 
 class Bench:
-    """A site or a simulation that loads one cohort after another."""
+    """A site or a simulation that loads one cohort after another, each for a new experiment."""
 
     def __init__(self, folder: Path, layout: str) -> None:
         self.layout = layout
@@ -87,7 +93,8 @@ class Bench:
         edit: Callable[[bytes], bytes] = bytes,
         **changes: Any,
     ) -> Federation:
-        folder = next(self.folders)
+        """Write and list a cohort. Unless it is "simulated" or "unsealed", seal it first."""
+        self.folder = folder = next(self.folders)
         data = write_cohort(folder, self.layout, scans) | {"test": 0.4, "validation": 0.1}
         for table in folder.glob("*.csv"):
             table.write_bytes(edit(table.read_bytes()))
@@ -105,17 +112,69 @@ class Bench:
         twin = SiteTwin(
             **{key.name: data[key.name] for key in fields(SiteTwin) if key.name in data}
         )
-        site = replace(
-            self.site,
-            config=replace(
-                self.site.config, twins={TWIN: twin}, limits=SiteLimits(share_scores=True)
-            ),
-        )
+        config = replace(self.site.config, twins={TWIN: twin}, limits=SiteLimits(share_scores=True))
+        self.member: Site = replace(self.site, config=config, experiment=folder.name)
+        self.values = values
+        if mode != "unsealed":
+            self.seal()
+        return self.reload()
+
+    def reload(self, purpose: site_plan.ListingPurpose = "run") -> Federation:
+        """List the latest cohort again."""
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(type(site), "secret", SECRET)
-            patch.setattr(site_plan, "is_sealed", lambda *_: mode == "sealed")
+            patch.setattr(Site, "secret", SECRET)
             patch.setattr(Scenario, "releases_test_scores", True)
-            return site_plan.load_twin_data(values, folder / "s.yaml", site, TWIN, keep=False)
+            return site_plan.load_twin_data(
+                self.values, self.folder / "s.yaml", self.member, TWIN, keep=False, purpose=purpose
+            )
+
+    def seal(self) -> None:
+        """Check and seal the latest cohort, as `site seal` does."""
+        checked = self.reload("seal")
+        decisions = DecisionStore(self.member.folder, self.member.experiment)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Site, "secret", SECRET)
+            source = checked.scenario.data.source
+            decisions.record_sealed_files(sealed_files.list_files_to_seal(self.member, source))
+            digests = frozenset(hash_samples(self.member, checked.catalogue))
+        decisions.record_cohort_seal(Seal(digests={TWIN: digests}))
+
+    def rewrite(self, scans: Sequence[Scan]) -> None:
+        """Replace the files and the table of the latest cohort."""
+        shutil.rmtree(self.folder)
+        write_cohort(self.folder, self.layout, scans)
+
+    def overwrite(self, scan: Scan, change: str, victim: Scan) -> None:
+        """Change a scan's files in the latest cohort, and leave its table as it is."""
+        forged = {
+            "foreign file": replace(victim, label=scan.label),
+            "foreign id": replace(scan, patient=victim.patient, institution="elsewhere"),
+            "foreign study": replace(scan, study=victim.study, pixels=victim.pixels),
+        }
+        other = next(self.folders)
+        write_cohort(other, self.layout, [forged.get(change, scan), make_scans(10)[0]])
+        sources = list_scan_files(other, forged.get(change, scan))
+        for file, source in zip(list_scan_files(self.folder, scan), sources, strict=True):
+            content = source.read_bytes()
+            if change in ("deleted", "folder"):
+                file.unlink()
+            else:
+                file.write_bytes(content[: len(content) // 2] if change == "truncated" else content)
+            if change == "folder":
+                shutil.copytree(other, file)
+
+    def measure_overwrite(self, changes: Sequence[str]) -> float:
+        """Return how far overwriting the files of `PERSON` moves a sealed cohort's releases.
+
+        The releases are compared with those of a cohort that never had these files.
+        """
+        others = [one for k in range(1, 9) if k != PERSON for one in make_scans(k)]
+        own = make_scans(PERSON, ["long study"])[: len(changes)]
+        expected = compute_releases(self.load(others, "unsealed"))
+        self.load([*others[:8], *own, *others[8:]], "sealed")
+        for scan, change, victim in zip(own, changes, others[::2], strict=False):
+            self.overwrite(scan, change, victim)
+        return measure_distance(compute_releases(self.reload()), expected)
 
     def measure_change(
         self, mode: str, faults: Sequence[str], other_faults: Sequence[str] = ()
@@ -128,16 +187,31 @@ class Bench:
         if self.layout in UNNAMED_LAYOUTS:  # the image is protected
             others += own[:-1]
             own = own[-1:]
+        late = [*others[:8], *own, *others[8:]]
         try:
-            first = compute_releases(self.load([*others[:8], *own, *others[8:]], mode))
-            second = compute_releases(self.load(others, mode))
+            second = compute_releases(
+                self.load(others, mode if mode == "simulated" else "unsealed")
+            )
+            if mode != "late":
+                return measure_distance(compute_releases(self.load(late, mode)), second)
+            self.load([*others[:8], *own[:1], *others[8:]], mode)
         except DataError:
             if not (faults or other_faults):
                 raise
             return None
-        # DP-SGD may gain one unit, and must keep all others as they are.
-        units = (first.units - second.units).total() + 2 * (second.units - first.units).total()
-        return max(float(np.linalg.norm(first.sums - second.sums)), units)
+        self.rewrite(late)  # nothing may be refused any more
+        return measure_distance(compute_releases(self.reload()), second)
+
+
+def list_scan_files(folder: Path, scan: Scan) -> list[Path]:
+    (place,) = {*folder.rglob(scan.name), *folder.rglob(f"{scan.name}.*")}
+    return sorted(place.iterdir()) if place.is_dir() else [place]
+
+
+def measure_distance(first: Releases, second: Releases) -> float:
+    # DP-SGD may gain one unit, and must keep all others as they are.
+    units = (first.units - second.units).total() + 2 * (second.units - first.units).total()
+    return max(float(np.linalg.norm(first.sums - second.sums)), units)
 
 
 @dataclass
@@ -186,8 +260,8 @@ def check_sensitivity(bench: Bench, examples: int, modes: Sequence[str]) -> None
     @settings(max_examples=examples, database=None, phases=[Phase.generate])
     @given(st.sampled_from(modes), some_faults, some_faults)
     def check(mode: str, faults: list[str], other_faults: list[str]) -> None:
-        if mode == "sealed":
-            faults = [fault for fault in faults if fault not in WRONG_IDS]
+        if bench.layout == "archive" and mode == "late":  # one file holds all patients
+            mode = "sealed"
         if bench.layout in LINES_WITHOUT_PATIENT:  # a line is then part of its file's patient
             faults = [fault for fault in faults if fault != "foreign lines"]
         change = bench.measure_change(mode, faults, other_faults)
@@ -207,7 +281,7 @@ def test_layouts_cover_every_reader_of_files() -> None:
 def test_one_person_changes_each_release_by_at_most_one_or_cohort_is_refused(
     tmp_path: Path, layout: str
 ) -> None:
-    check_sensitivity(Bench(tmp_path, layout), 2, ["sealed", "unsealed"])
+    check_sensitivity(Bench(tmp_path, layout), 2, ["late", "unsealed"])
 
 
 @pytest.mark.slow
@@ -216,7 +290,7 @@ def test_sensitivity_holds_for_many_dirty_cohorts_live_and_simulated(
     tmp_path: Path, layout: str
 ) -> None:
     examples = 6 if layout.endswith("volumes") else 25  # volumes take long to decode
-    check_sensitivity(Bench(tmp_path, layout), examples, ["simulated", "sealed", "unsealed"])
+    check_sensitivity(Bench(tmp_path, layout), examples, ["simulated", *MODES])
 
 
 @pytest.mark.parametrize(
@@ -225,7 +299,9 @@ def test_sensitivity_holds_for_many_dirty_cohorts_live_and_simulated(
         ("picture table", "unsealed", "two labels"),
         ("picture table", "simulated", "two labels"),
         ("picture table", "unsealed", "blank image"),
-        ("picture table", "sealed", "foreign copies"),
+        ("picture table", "late", "foreign copies"),
+        ("picture table", "late", "foreign lines"),
+        ("picture table", "late", "only scanner"),
         ("dicom headers", "unsealed", "institutions"),
     ],
 )
@@ -253,6 +329,107 @@ def test_cohort_that_needs_a_decision_across_patients_is_refused(
 ) -> None:
     with pytest.raises(DataError, match=code):
         Bench(tmp_path, "picture table").load(make_scans(1) + make_scans(PERSON, [fault]), mode)
+
+
+@pytest.mark.parametrize("layout", [one for one in LAYOUTS if one != "archive"])
+@pytest.mark.slow_after_first
+def test_files_overwritten_after_the_seal_count_as_removed(tmp_path: Path, layout: str) -> None:
+    changes = [*OVERWRITES]
+    if not layout.startswith("dicom"):  # only DICOM files hold an ID
+        changes.remove("foreign id")
+    assert Bench(tmp_path, layout).measure_overwrite(changes) < 1e-9
+
+
+def test_overwritten_accession_numbers_remove_none_of_their_six_owners(tmp_path: Path) -> None:
+    assert Bench(tmp_path, "dicom accessions").measure_overwrite(["foreign study"] * 6) < 1e-9
+
+
+def test_property_fails_if_the_seal_ignores_the_content_of_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sealed_files, "_is_unchanged", lambda *_: True)
+    assert Bench(tmp_path, "dicom accessions").measure_overwrite(["foreign study"] * 3) > 2
+
+
+def test_archive_that_changes_after_the_seal_is_refused(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, "archive")
+    scans = [make_scans(person)[0] for person in range(1, 7)]
+    bench.load(scans, "sealed")
+    bench.rewrite([*scans, scans[0]])
+    with pytest.raises(DataError, match="E334"):
+        bench.reload()
+
+
+def test_sealed_file_is_read_again_only_if_its_timestamps_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench = Bench(tmp_path, "picture table")
+    sealed = bench.load([make_scans(person)[0] for person in range(1, 7)], "sealed")
+    touched = bench.folder / "1-a.png"
+    os.utime(touched, (0, 0))
+    spy = Mock(wraps=open_file)
+    monkeypatch.setattr(sealed_files, "open_file", spy)
+    assert bench.reload().catalogue.samples == sealed.catalogue.samples
+    assert [call.args[0] for call in spy.call_args_list] == [touched]
+
+
+def test_seal_leaves_no_row_or_file_name_in_the_site_folder(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, "picture table")
+    scans = [replace(make_scans(k)[0], patient=f"Doe{k}") for k in range(1, 7)]
+    bench.load(scans, "sealed")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Site, "secret", SECRET)
+        record_withdrawn_samples(bench.site, "Doe2", ())
+    assert len(bench.reload().catalogue.samples) == 5
+    stored = b"".join(map(Path.read_bytes, list_files(bench.site.folder)))
+    assert b"Doe" not in stored
+    assert b"/2-a.png" not in stored
+
+
+def test_coco_image_is_left_out_if_a_box_changes_and_ignores_a_late_box(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, "coco")
+    sealed = bench.load([make_scans(person)[0] for person in range(1, 7)], "sealed")
+    file = bench.folder / "boxes.json"
+    document = json.loads(file.read_text())
+    boxes = document["annotations"]
+    boxes[0]["bbox"] = [1, 1, 5, 5]
+    boxes += [boxes[1] | {"bbox": [3, 3, 4, 4]}, boxes[2], "no entry"]
+    document["images"] += [document["images"][3] | {"patient": "other"}, document["images"][4]]
+    file.write_text(json.dumps(document))
+
+    def describe(loaded: Federation) -> list[object]:
+        return [(one.file, vars(one)["edges"]) for one in loaded.catalogue.samples]
+
+    assert describe(bench.reload()) == describe(sealed)[1:]
+
+
+@pytest.mark.parametrize(
+    ("layout", "old", "new"),
+    [
+        ("picture table", b"2-a.png,2", b".,2"),
+        ("picture table", b"2-a.png,2,s2,a", b".,2,s2,"),
+        ("picture table", b"2-a.png,2", b"1-a.png,2,2"),
+        ("labelled volumes", b"2-a.nii,2", b"1-a.nii,2"),
+        ("masked volumes", b"2-a.nii,mask", b"1-a.nii,mask"),
+        ("dicom accessions", b"s2,2", b"s1,2"),
+        (
+            "dicom accessions",
+            b"AccessionNumber,patient,label,scanner,split\r\ns1",
+            b"PatientID,patient,label,scanner,split\r\n01",
+        ),
+    ],
+)
+def test_line_that_affects_another_patients_line_is_refused_although_faults_are_skipped(
+    tmp_path: Path, layout: str, old: bytes, new: bytes
+) -> None:
+    scans = [make_scans(person)[0] for person in range(1, 7)]
+
+    def edit(text: bytes) -> bytes:
+        text = text.replace(old, new)
+        return text.replace(b"\ns", b"\n") if b"PatientID" in new else text
+
+    with pytest.raises(DataError, match="E334"):
+        Bench(tmp_path, layout).load(scans, "unsealed", edit)
 
 
 def add_column(table: bytes, name: bytes, cells: Sequence[bytes]) -> bytes:
@@ -287,25 +464,28 @@ def test_table_edit_after_the_seal_changes_no_other_patient(tmp_path: Path, layo
     bench = Bench(tmp_path, layout)
     scans = [replace(one, patient=f"id{k}") for k in range(1, 6) for one in make_scans(k)]
 
-    def list_patients(mode: str, edit: Callable[[bytes], bytes]) -> set[frozenset[bytes]]:
-        loaded = bench.load(scans, mode, lambda text: edit(text.replace(b",id", ",ü".encode())))
+    def list_patients(loaded: Federation) -> set[frozenset[bytes]]:
         digests = hash_samples(bench.site, loaded.catalogue)
         groups = group_rows(one.patient for one in loaded.catalogue.samples)
         return {frozenset(digests[row] for row in rows) for rows in groups}
 
-    sealed = list_patients("unsealed", bytes)
+    def add_umlauts(text: bytes) -> bytes:
+        return text.replace(b",id", ",ü".encode())
+
+    with pytest.raises(DataError, match="E306"):
+        bench.load(scans, "unsealed", lambda text: add_umlauts(text).decode().encode("cp1252"))
+    sealed = list_patients(bench.load(scans, "sealed", add_umlauts))
     assert len(sealed) == 5
-    guessed: list[Callable[[bytes], bytes]] = [
-        lambda text: text.replace(b"patient", b"subject"),
-        lambda text: text.decode().encode("cp1252"),
-        lambda text: add_first_line(text, "é".encode("cp1252")),
-    ]
-    for edit in guessed:
-        assert sealed <= list_patients("sealed", edit)
-        with pytest.raises(DataError, match="E306"):
-            list_patients("unsealed", edit)
-    for patient in (b"other", b"one,cell too many", b"x" * 999):
-        assert sealed <= list_patients("sealed", partial(add_first_line, patient=patient))
+    table = bench.folder / "table.csv"
+    text = table.read_bytes()
+    patients = ("é".encode("cp1252"), b"other", b"one,cell too many", b"x" * 999, b'"', b"\0\x81")
+    edits = [add_first_line(text, patient) for patient in patients]
+    for edited in (*edits, text.decode().encode("cp1252"), text.decode().encode("utf-16")):
+        table.write_bytes(edited)
+        assert list_patients(bench.reload()) == sealed
+    table.write_bytes(text.replace(b"patient", b"subject"))
+    with pytest.raises(DataError, match="E334"):
+        bench.reload()
 
 
 def test_table_whose_meaning_one_more_line_would_change_is_refused(tmp_path: Path) -> None:
@@ -339,6 +519,7 @@ def test_property_fails_if_institutions_divide_a_patient(
     monkeypatch.setattr(
         dicom, "identify_patient_alone", lambda one, _: f"1{one.patient}{one.institution}"
     )
+    monkeypatch.setattr(by_patient, "find_objection", lambda *_: None)
     assert (Bench(tmp_path, "dicom headers").measure_change("sealed", ["institutions"]) or 0) > 1.4
 
 
@@ -349,10 +530,10 @@ def test_search_finds_a_violation_if_patients_are_read_together(
     def list_together(source: SiteSource, seed: int) -> object:
         return replace(source, independent_patients=False).list_samples({}, seed)
 
-    for module in (site_plan, sealed_cohort):
+    for module in (site_plan, sealed_files):
         monkeypatch.setattr(module, "list_site_samples", list_together)
     with pytest.raises(AssertionError, match="<="):
-        check_sensitivity(Bench(tmp_path, "picture table"), 30, ["sealed"])
+        check_sensitivity(Bench(tmp_path, "picture table"), 30, ["unsealed"])
 
 
 @pytest.mark.parametrize("layout", [one for one in LAYOUTS if one not in UNNAMED_LAYOUTS])

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from p2pftl.core.errors import DataError
-from p2pftl.data.tables import list_written_lines, read_only_sealed_lines, read_table
+from p2pftl.data.tables import read_table
 from p2pftl.hospital.consortium.experiments import SiteExperiment, find_experiment
 from p2pftl.hospital.consortium.sealing import list_cohorts
 from p2pftl.hospital.membership.site import open_site
@@ -62,6 +62,25 @@ def test_late_file_that_fits_two_patients_blocks_only_the_next_seal(
 
 
 @pytest.mark.slow
+def test_overwriting_one_patients_headers_removes_no_other_patient(tmp_path: Path) -> None:
+    home = tmp_path / "north"
+    own = make_scans(9, ["long study"])[:6]
+    scans = [make_scans(person)[0] for person in range(1, 9)] + own
+    data = write_cohort(home / "ct", "dicom accessions", scans) | {"test": 1e-9, "validation": 1e-9}
+    experiment = seal_folder(home, data)
+    forged = [replace(scan, study=f"s{k}") for k, scan in enumerate(own, 1)]
+    write_cohort(tmp_path / "forged", "dicom accessions", forged)
+    for file in (tmp_path / "forged").glob("*.dcm"):
+        shutil.copy(file, home / "ct")
+
+    catalogue = list_cohorts(experiment, "run")[0]["ct-01"].catalogue
+    assert [Path(one.file).name[0] for one in catalogue.samples] == [*"12345678"]
+    assert any(note.startswith("6 files left out") for note in catalogue.notes)
+    command(home, "site", "withdraw", "1")
+    assert len(list_cohorts(experiment, "run")[1]["ct-01"]) == 7
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["picture table", "dicom accessions", "labelled volumes"])
 def test_late_table_line_has_no_effect_on_sealed_patients(tmp_path: Path, layout: str) -> None:
     home = tmp_path / "north"
@@ -69,7 +88,7 @@ def test_late_table_line_has_no_effect_on_sealed_patients(tmp_path: Path, layout
     data = write_cohort(home / "ct", layout, scans) | {"test": 1e-9, "validation": 1e-9}
     table = home / "ct/table.csv"
     header, *rows = table.read_bytes().splitlines()
-    header = header.replace(b"split", b"hospital,clinic,subset")
+    header = header.replace(b"split", b"site,clinic,subset")
     rows = [row + b"A,A,lung" for row in rows]
     table.write_bytes(b"\n".join([header, *rows]))
     experiment = seal_folder(home, data)
@@ -87,7 +106,7 @@ def test_late_table_line_has_no_effect_on_sealed_patients(tmp_path: Path, layout
         "NUL": rows[0] + b"\0",
         "undefined byte": rows[0] + b"\x81",
         "huge cell": rows[0] + b"x" * 200_000,
-        "ambiguous columns": rows[0].replace(b"A,A", b"A,B"),
+        "same file again": rows[0].replace(b"A,A", b"A,B"),
         "mostly ragged": b"x\n" * 9,
         "subset becomes split": rows[0].replace(b"lung", b"test\n") * 9,
         "quote swallows the rest": rows[0].replace(b"lung", b'"lung'),
@@ -97,22 +116,6 @@ def test_late_table_line_has_no_effect_on_sealed_patients(tmp_path: Path, layout
         assert read_release(line, *rows[1:]) == without_first, name
     command(home, "site", "withdraw", "2")
     assert len(list_cohorts(experiment, "run")[1]["ct-01"]) == 4
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
-def test_sealed_lines_survive_edits_of_the_other_lines(tmp_path: Path, encoding: str) -> None:
-    file = tmp_path / "table.csv"
-    text = 'note,subset,usage\nx,test,x\ny,test,y\n"two\nlines",train,val\nz,test,val\n'
-    file.write_text(text, encoding)
-    sealed = list_written_lines(str(file))
-    with read_only_sealed_lines(lambda cells: [*cells] in sealed):
-        file.write_text(text.replace("y,test", '"y,test'), encoding)
-        table = read_table(str(file))
-        file.write_text("note,subset,usage\nnew,test,x\n", encoding)
-        with pytest.raises(DataError, match="E334"):
-            read_table(str(file))
-    assert {n: cells["note"] for n, cells in table.lines} == {2: "x", 5: "two\nlines", 6: "z"}
-    assert len(table.findings) == len(table.check_aliases(["split"])) == 1
 
 
 @pytest.mark.parametrize("note", ["plain", '"quoted"'])
@@ -131,7 +134,7 @@ def test_table_with_a_new_header_is_refused_until_the_next_seal(tmp_path: Path) 
     data = write_cohort(home / "ct", "picture table", scans) | {"test": 1e-9, "validation": 1e-9}
     experiment = seal_folder(home, data)
     table = home / "ct/table.csv"
-    table.write_text(table.read_text().replace("split", "subset", 1))
+    table.write_text(table.read_text().replace("split", "note", 1))
     with pytest.raises(DataError, match="E334"):
         list_cohorts(experiment, "run")
     command(home, "site", "withdraw", "2")
