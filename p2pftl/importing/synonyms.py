@@ -15,14 +15,19 @@ from p2pftl.importing.columns import copy_columns, find_column, list_cells
 def accept_synonyms(table: Table, standards: Iterable[str]) -> Table:
     """Return the table with a copy of each of these standard columns that has another name.
 
+    Of equivalent columns, such as class_id and class_name, each line chooses its own, so that a new
+    line changes no other.
+
     Raises:
         DataError: E335 if several columns could be meant
     """
     sources = {name: found for name in standards if (found := find_column(table, name))}
-    table = copy_columns(table, sources)
-    for _, cells in table.lines:
-        cells.update({name: clean_cell(name, cells[name]) for name in sources})
-    return table
+    copied = copy_columns(table, sources)
+    for line, (_, cells) in zip(table.lines, copied.lines, strict=True):
+        for name in sources:
+            own = find_column(replace(table, lines=(line,)), name)
+            cells[name] = clean_cell(name, cells[own]) if own else ""
+    return copied
 
 
 def ignore_origins(table: Table) -> Table:
