@@ -20,6 +20,7 @@ from p2pftl.core.utils.cache_folder import get_cache_folder
 HIDDEN_PREFIXES = (".", "__MACOSX")
 LFS_POINTER = "the file is a Git LFS pointer, whose content was not downloaded"
 POINTER_CAP = 1024  # bytes, by the specification of Git LFS
+_STRAY_NAME = re.compile(r"(?i)thumbs\.db|desktop\.ini|.*\.(z?raw|raw\.gz)")
 _TEXT_NAME = re.compile(r"(?i).*\.(csv|tsv|txt|md|xml|json|ya?ml)|license|readme|\w+sums")
 
 
@@ -100,6 +101,11 @@ def _walk_folder(folder: str | Path, root: str, seen: set[tuple[int, int]]) -> I
 def is_text_file(path: Path) -> bool:
     """Return whether the file name indicates a table or text file rather than an image."""
     return bool(_TEXT_NAME.fullmatch(path.name))
+
+
+def is_stray_file(path: Path) -> bool:
+    """Return whether a file is no case of its own: text, a thumbnail, or the voxels of a header."""
+    return is_text_file(path) or bool(_STRAY_NAME.fullmatch(path.name))
 
 
 def check_regular_file(path: Path, where: str) -> int:

@@ -18,8 +18,7 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.findings import WarningCollector
-from p2pftl.data.manifest import NOT_IN_TABLE, read_json
+from p2pftl.data.manifest import read_json
 
 _TYPES = {"path": str, "options": dict, "imported": list, "ignored": list}
 
@@ -53,16 +52,3 @@ def read_import_record(table: str | Path) -> dict[str, Any]:
 def list_unlisted_files(files: Sequence[Path], listed: Set[Path]) -> list[Path]:
     """Return the files that are not in `listed`, and lie in none of its folders."""
     return [file for file in files if file not in listed and listed.isdisjoint(file.parents)]
-
-
-def count_unlisted_files(
-    files: Sequence[Path], listed: Set[Path], root: Path, table: str, notes: WarningCollector
-) -> None:
-    """Warn about the files in `root` that a table lacks, unless the importer has left them out.
-
-    Raises:
-        DataError: see `read_import_record`
-    """
-    ignored = {root / str(name) for name in read_import_record(table).get("ignored", ())}
-    count = len(list_unlisted_files(files, {*listed, *ignored}))
-    notes.add_counted_warning(NOT_IN_TABLE.code, NOT_IN_TABLE.text, count, len(files), "files")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-import re
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -16,12 +16,12 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_files_and_zip_members
 from p2pftl.data.bags import group_rows
 from p2pftl.data.cells import (
+    normalize_category,
     parse_numbers,
     parse_value,
 )
 from p2pftl.data.column_aliases import (
     SPLIT_NAMES,
-    STANDARD_COLUMNS,
     is_alias,
     simplify_column_name,
 )
@@ -43,6 +43,7 @@ ID_COLUMNS = {
     "patientid": "patient",
 }
 BAG_COLUMNS = ("study", "series")  # the coarser column is used if its labels agree
+ORIGIN_COLUMNS = ("patient", "site", "scanner", "split")
 NOT_IN_TABLE = SkipReason(
     codes.INVALID_LABEL, "left out: no line of the table names them; p2pftl import adds new files"
 )
@@ -58,7 +59,7 @@ class ManifestRow:
         slice_mm: slice thickness in mm, or 0 if not given
         targets: values of the requested target columns, with None for an empty cell
         id: the DICOM id that the row gives instead of a file, or ""
-        bag: value of the column `study` or `series`, or "" if the table has neither
+        bag: normalised value of the column `study` or `series`, or "" if the table has neither
         issuer: value of the column IssuerOfPatientID, or "" if the table has no such column
         covariates, subgroups: see `Sample`
         original: the image of which the file is an augmented copy, or ""
@@ -127,7 +128,8 @@ def read_manifest(
 
     Raises:
         DataError: E301, E307 or E308 if the table cannot be read, E333 for a missing label or
-            value, E353 for a bad covariate, E334 for any other fault in it
+            value, E353 for a bad covariate, E335 for a standard column under another name,
+            E334 for any other fault in it
     """
     return parse_manifest(
         read_table(manifest, allow_ragged=True),
@@ -149,13 +151,9 @@ def parse_manifest(
     at_site: bool,
     further: Columns = NO_COLUMNS,
     has_labels: bool = True,
-    needs_values: bool = True,
     notes: WarningCollector | None = None,
 ) -> Manifest:
-    """Validate a loaded table and convert it to a manifest, see `read_manifest`.
-
-    Without `needs_values`, all targets may be unknown, as they may be for a single patient.
-    """
+    """Validate a loaded table and convert it to a manifest, see `read_manifest`."""
     manifest = table.name
     columns = tuple(name.lower() for name in targets)
     folder = Path(root).expanduser() if root else Path(manifest).expanduser().parent
@@ -164,20 +162,28 @@ def parse_manifest(
     required = [key, *columns]
     if has_labels and not columns:
         required.append("label")
+    plain = {simplify_column_name(column): column for column in table.columns}
+    standards = [*ORIGIN_COLUMNS]
+    if allow_ids and "patientid" in plain:  # the headers name the patients, and their institutions
+        standards.remove("patient")
+    if id_field in ("", "patient"):  # `filename,PatientID` may have a line for each file
+        standards.append("file")
+    if "label" in required:
+        standards.append("label")
+    table.refuse_synonyms(standards)
     table.require_columns(required, header)
-    table = drop_unused_aliases(table, required, is_dicom=allow_ids)
-    warnings = [*table.findings, *table.check_aliases(STANDARD_COLUMNS)]
+    warnings = [*table.findings]
     warnings += further.check_table(table, at_site=at_site)
     rows: list[ManifestRow] = []
     # Find the optional columns for bags and for the issuer of a PatientID.
     others = () if id_field else {*table.columns} - {*columns}
     bag_column = next((name for name in BAG_COLUMNS if name in others), "")
-    plain = {simplify_column_name(column): column for column in table.columns}
     issuers = plain.get("issuerofpatientid", "") if id_field == "patient" else ""
     # Parse each line, and leave out the faulty ones.
     collector = notes or WarningCollector("refuse")
     table.record_line_count_and_errors(collector)
     files = _find_files_of_ragged_lines(table, folder) if key == "file" else set()
+    claims = []
     for number, cells in table.lines:
         where = f"{manifest}:{number}"
         file = None
@@ -185,6 +191,7 @@ def parse_manifest(
             if key == "file" and cells[key]:
                 file = resolve_cell_path(cells[key], folder, where)
                 files.add(file)
+                claims.append(ManifestRow(where, file, "", cells.get("patient", "")))
             cells = cells | {name: read_cell(table, cells, name) for name in columns}
             row = _parse_manifest_row(cells, where, file or folder, columns, key)
             if has_labels and not (row.label or targets):
@@ -200,7 +207,8 @@ def parse_manifest(
             continue
         if issuers:
             row = replace(row, issuer=simplify_issuer(cells[issuers]))
-        rows.append(replace(row, bag=cells.get(bag_column, "")) if bag_column else row)
+        rows.append(replace(row, bag=normalize_category(cells[bag_column])) if bag_column else row)
+    _object_to_nested_lines(claims, collector)
     rows = _drop_incomplete_rows(_drop_repeated_rows(rows, collector), collector)
     if notes is None:
         collector.raise_collected_errors()
@@ -208,8 +216,7 @@ def parse_manifest(
         raise collector.make_no_usable_data_error("line", manifest)
     # A single site may leave some target columns empty, but not all of them.
     has_values = any(value is not None for row in rows for value in row.targets)
-    may_be_empty = not needs_values or (at_site and has_values)
-    _check_rows(rows, () if may_be_empty else targets, manifest, header)
+    _check_rows(rows, () if at_site and has_values else targets, manifest, header)
     left_out = frozenset(files - {row.file for row in rows})
     return Manifest(tuple(rows), tuple(warnings), id_field, bag_column, left_out)
 
@@ -228,36 +235,15 @@ def find_id_column(table: Table) -> tuple[str, str]:
     """
     plain = {simplify_column_name(column): column for column in table.columns}
     ids = [(plain[name], id_field) for name, id_field in ID_COLUMNS.items() if name in plain]
-    has_files = "file" in table.columns and "file" not in table.aliases
-    if has_files or not ids:
-        return "file", ""
-    # With `filename,patient_id,label`, a patient can have several lines, one for each file.
-    column, id_field = ids[0]
-    if "file" in table.aliases and id_field == "patient":
-        has_paths = all(re.search(r"[/\\]|\.dcm$", cells["file"]) for _, cells in table.lines)
-        if has_paths and len({cells[column] for _, cells in table.lines}) < len(table.lines):
-            return "file", ""
-    return column, id_field
-
-
-def drop_unused_aliases(table: Table, required: Sequence[str], *, is_dicom: bool) -> Table:
-    """Remove the standard columns that were recognised by an alias, but do not apply."""
-    for standard in ("file", "label"):
-        if standard not in required:
-            table = table.drop_aliased_column(standard)
-    # A copy of PatientID must not override the headers, which also tell institutions apart.
-    if is_dicom and "patientid" in map(simplify_column_name, table.columns):
-        table = table.drop_aliased_column("patient")
-    return table
+    return ids[0] if ids and "file" not in table.columns else ("file", "")
 
 
 def _find_files_of_ragged_lines(table: Table, folder: Path) -> set[Path]:
     """Return the paths on lines with a wrong cell count, which must not get a folder's label."""
-    column = table.columns.index(table.aliases.get("file", ["file"])[0])
     files = set()
     for _, cells in table.ragged_lines:
-        with suppress(DataError, IndexError):
-            files.add(resolve_cell_path(cells[column], folder, table.name))
+        with suppress(DataError, KeyError):
+            files.add(resolve_cell_path(cells["file"], folder, table.name))
     return files
 
 
@@ -282,6 +268,20 @@ def _check_rows(
             )
 
 
+def _object_to_nested_lines(lines: Sequence[ManifestRow], notes: WarningCollector) -> None:
+    """Object to a line, faulty or not, that takes a file out of another patient's folder."""
+    patients = defaultdict(set)
+    for line in lines:
+        patients[line.file].add(line.patient)
+    for line in lines:
+        outer = {patient for folder in line.file.parents for patient in patients.get(folder, ())}
+        if outer - {line.patient or None}:
+            problem = "the path is inside the folder of another line, which may be another patient"
+            fix = "list each file once, or name the same patient in both lines"
+            error = DataError(codes.INVALID_MANIFEST, problem, where=line.where, fix=fix)
+            notes.objections.append(error)
+
+
 def _drop_repeated_rows(rows: Sequence[ManifestRow], notes: WarningCollector) -> list[ManifestRow]:
     """Record an error for each file or id listed twice, and keep one row if its rows agree."""
     kept = []
@@ -300,6 +300,8 @@ def _drop_repeated_rows(rows: Sequence[ManifestRow], notes: WarningCollector) ->
             fix = f"it is already in line {first.where.rpartition(':')[2]}; keep one of the lines"
             error = DataError(codes.INVALID_MANIFEST, problem, where=row.where, fix=fix)
             notes.record_fault("lines", error, file=row.file)
+            if not agree and (row.patient != first.patient or not row.patient):
+                notes.objections.append(error)
     return kept
 
 
@@ -314,7 +316,7 @@ def _drop_incomplete_rows(rows: list[ManifestRow], notes: WarningCollector) -> l
         for row in rows:
             if not getattr(row, column):
                 error = DataError(codes.INVALID_MANIFEST, problem, where=row.where, fix=fix)
-                notes.record_fault("lines", error, file=row.file)
+                notes.record_conflict(error, file=row.file)
         rows = filled
     return rows
 
@@ -389,9 +391,9 @@ def resolve_cell_path(cell: str, folder: Path, where: str) -> Path:
     return path
 
 
-def list_table_paths(root: str) -> list[Path]:
+def list_table_paths(root: str | Path, where: str = "") -> list[Path]:
     """List the files under `root`, with paths normalised to match those of a manifest."""
-    files = list_files_and_zip_members(root)
+    files = list_files_and_zip_members(root, where)
     return [Path(os.path.normpath(file)) if ".." in file.parts else file for file in files]
 
 

@@ -17,10 +17,10 @@ from p2pftl.data.archives import find_archive, measure_file
 from p2pftl.data.column_aliases import is_alias
 from p2pftl.data.findings import make_import_error
 from p2pftl.data.import_record import is_imported
+from p2pftl.data.manifest import ORIGIN_COLUMNS
 from p2pftl.data.path_names import SPLIT_WORD, find_matching_word, list_parent_folder_names
 from p2pftl.data.tables import TABLE_SUFFIXES, Table, read_table
 
-ORIGIN_COLUMNS = ("patient", "site", "scanner", "split")
 MAX_TABLES = 20
 _OUTPUT_NAME = re.compile(r"(?i)submission|prediction")
 _MASK_MARK = re.compile(

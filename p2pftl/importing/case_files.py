@@ -18,8 +18,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.coco_file import read_coco_file
 from p2pftl.data.columns import read_cell
 from p2pftl.data.import_record import get_record_path, is_imported, read_import_record
-from p2pftl.data.manifest import read_json
-from p2pftl.data.plain_layouts import ORIGIN_COLUMNS
+from p2pftl.data.manifest import ORIGIN_COLUMNS, read_json
 from p2pftl.data.tables import read_table
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell
 from p2pftl.importing.options import ImportOptions
@@ -142,7 +141,7 @@ def _repeat_edits(
         splits[row.get("patient")] = row.get("split", "")
     # A column that the user has emptied stays empty, because it must be filled in all rows or none.
     emptied = {c: "" for c in ORIGIN_COLUMNS if present and not any(row.get(c) for row in present)}
-    edited = []
+    edited: list[Row] = []
     for row in rows:
         cells = {**row, **emptied}
         for column, cell in row.items():

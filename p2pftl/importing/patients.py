@@ -10,7 +10,7 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Sample
-from p2pftl.data.plain_layouts import ORIGIN_COLUMNS
+from p2pftl.data.manifest import ORIGIN_COLUMNS
 from p2pftl.data.sources.table_patients import ids_restart_at_sites
 from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.layouts.label_tables import STANDARD_NAMES, MatchedTable, TableReader

@@ -16,14 +16,14 @@ from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import explain_unsupported_file, is_folder, open_file
 from p2pftl.data.faults import Fault, summarize_faults
-from p2pftl.data.files import LFS_POINTER, POINTER_CAP, is_text_file
+from p2pftl.data.files import LFS_POINTER, POINTER_CAP, is_stray_file, is_text_file
 from p2pftl.data.findings import SkipReason, summarize_skip_reasons
 from p2pftl.data.import_record import list_unlisted_files
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.npz_file import is_npz
 from p2pftl.data.path_names import is_image
 from p2pftl.data.tables import Table
-from p2pftl.data.volumes.cases import NNUNET_FILE, STRAY_NAME, is_nnunet_folder
+from p2pftl.data.volumes.cases import NNUNET_FILE, is_nnunet_folder
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.formats import is_volume_file
 from p2pftl.importing.arrays import import_archive
@@ -183,7 +183,7 @@ def _count_unused_files(data: ImportedData, files: Sequence[Path]) -> ImportedDa
         return data
     cells = [cell for row in data.rows for cell in (row["file"], *row.get("mask", "").split(";"))]
     listed = {data.path / cell for cell in cells if cell}
-    files = [file for file in files if not (is_text_file(file) or STRAY_NAME.fullmatch(file.name))]
+    files = [file for file in files if not is_stray_file(file)]
     has_pictures = data.use in ("images", "coco_boxes") or "pictures" in data.keys
     left_out = {}
     for file in list_unlisted_files(files, listed):

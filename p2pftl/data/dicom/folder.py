@@ -44,9 +44,6 @@ COPY = SkipReason(codes.DUPLICATE_IMAGE, "left out: copies of other slices")
 _SHARED_ACCESSION = SkipReason(
     codes.INVALID_MANIFEST, "left out: several patients have their accession number"
 )
-_UNSEALED = SkipReason(
-    codes.INVALID_SITE, "left out: added or moved after the seal; p2pftl site seal includes them"
-)
 _BURNT_IN = SkipReason(codes.BURNED_IN_TEXT, "are derived and may have text burnt in: inspect them")
 _UNSPECIFIED = SkipReason(
     codes.NOT_HOUNSFIELD, "are treated as HU because assume_hu is set; their header names no unit"
@@ -79,22 +76,17 @@ class FolderReader:
     kernels: Mapping[str, KernelGroup] = field(default_factory=dict)
     cache: DecodeCache = field(default_factory=DecodeCache)
     choice: SeriesChoice = field(default_factory=SeriesChoice)
-    unsealed: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
         self.notes = WarningCollector(self.broken, self.cache.save_fault_list)
 
-    def list_dicom_files(
-        self, root: str, manifest: Manifest | None, paths: Sequence[Path] = ()
-    ) -> list[ListedFile]:
+    def list_dicom_files(self, root: str, manifest: Manifest | None) -> list[ListedFile]:
         """List the DICOM files under `root`, restricted to the manifest's paths if it has any.
-
-        If `paths` are given, only these files are considered.
 
         Raises:
             DataError: E301, E307, E308
         """
-        paths = paths or list_table_paths(root)
+        paths = [*filter(self.cache.is_visible, list_table_paths(root))]
         rows = {row.file: row for row in manifest.rows if not row.id} if manifest else {}
         others = self.find_non_dicom_files([path for path in paths if path not in rows])
 
@@ -148,9 +140,6 @@ class FolderReader:
         """Read the DICOM headers, and return the CT slices that show patients."""
         slices: list[ListedSlice] = []
         for file, headers in zip(files, self._index_headers(files), strict=True):
-            if self.unsealed and os.path.abspath(file.path) in self.unsealed:
-                self.notes.reasons["files"].append(_UNSEALED)
-                continue
             with self.notes.skip_on_error("files", file=file.path):
                 self._check_patient_hu(raise_if_error(headers), file.where)
                 named = map(self._name_kernel, raise_if_error(headers))
@@ -168,8 +157,7 @@ class FolderReader:
         rows: dict[str, dict[str, ManifestRow]] = defaultdict(dict)  # by id and issuer
         for row in manifest.rows:
             rows[row.id][row.issuer] = row
-        if manifest.id_field == "accession":
-            slices = self._drop_shared_accessions(slices, manifest)
+        slices = self._check_shared_ids(slices, manifest)
         ids = [getattr(entry.header, manifest.id_field) for entry in slices]
         for row in manifest.rows:
             if row.id not in present and self.broken == "refuse":
@@ -179,6 +167,9 @@ class FolderReader:
                 self.notes.record_fault("lines", error)
         for entry, key in zip(slices, ids, strict=True):
             entry.row = find_row_by_issuer(rows[key], entry.header.issuer)
+            if len(rows[key]) > 1 and not entry.header.issuer:
+                problem = "the slice names no issuer, but its id has a line for each of several"
+                self._object_to_ids(problem, entry.file.where)
         self.notes.reasons["slices"] += [NOT_IN_TABLE for entry in slices if not entry.row]
         return [entry for entry in slices if entry.row]
 
@@ -233,6 +224,10 @@ class FolderReader:
             in_headers[normalize_id(key)].add(key)
         for row in manifest.rows:
             in_table[normalize_id(row.id)].add(row.id)
+        for row in manifest.rows:
+            if row.id not in present and in_headers[normalize_id(row.id)]:
+                problem = "the id matches a DICOM header only as a number, as 7 matches 007"
+                self._object_to_ids(problem, row.where)
         # A table with leading zeros has lost none, so its id 7 is not the patient 007.
         kept_zeros = any(row.id.startswith("0") and row.id != "0" for row in manifest.rows)
         spellings = {
@@ -249,25 +244,32 @@ class FolderReader:
         rows = (replace(row, id=spellings.get(row.id, row.id)) for row in manifest.rows)
         return replace(manifest, rows=tuple(rows))
 
-    def _drop_shared_accessions(
+    def _check_shared_ids(
         self, slices: Sequence[ListedSlice], manifest: Manifest
-    ) -> list[ListedSlice]:
-        """Drop the slices whose accession number in the manifest matches several patients."""
+    ) -> Sequence[ListedSlice]:
+        """Object to each id that matches several patients. Drop those of an accession number."""
         patients: dict[str, set[str]] = defaultdict(set)
         for entry in slices:
-            patients[entry.header.accession].add(entry.header.patient)
+            patients[getattr(entry.header, manifest.id_field)].add(entry.header.patient)
         shared = {row.id: row.where for row in manifest.rows if len(patients[row.id]) > 1}
+        if manifest.id_field != "accession":
+            for where in shared.values():
+                self._object_to_ids("several patients have the id in this line", where)
+            return slices
         problem = "several patients have this accession number, so it does not identify one study"
         fix = "use StudyInstanceUID, or remove the line"
-        errors = [
-            DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
-            for where in shared.values()
-        ]
-        for error in errors:
-            self.notes.record_fault("lines", error, count=0)  # the slices are counted instead
+        for where in shared.values():
+            error = DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+            self.notes.record_conflict(error, count=0)  # the slices are counted instead
         kept = [entry for entry in slices if entry.header.accession not in shared]
         self.notes.reasons["slices"] += [_SHARED_ACCESSION] * (len(slices) - len(kept))
         return kept
+
+    def _object_to_ids(self, problem: str, where: str) -> None:
+        problem += ", and differential privacy must not guess whom a line labels"
+        fix = "write each id as in the headers, or name the studies by their folders"
+        error = DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+        self.notes.objections.append(error)
 
     def _index_headers(self, files: Sequence[ListedFile]) -> list[list[SliceHeader] | DataError]:
         return self.cache.decode_and_index(HeaderDecoder(), files)
@@ -306,7 +308,6 @@ class DicomSource(SiteSource):
             unspecified
         original_kernel: reconstruction kernel of the images whose header or column `kernel` names
             no known one. It is needed only to rescan them with another kernel.
-        unsealed: absolute paths of the files that came after a site's seal, and are not read
     """
 
     series: SeriesChoice | None = None
@@ -314,7 +315,6 @@ class DicomSource(SiteSource):
     broken: Literal["refuse", "skip"] = "refuse"
     assume_hu: bool = False
     original_kernel: str | None = None
-    unsealed: frozenset[str] = field(default=frozenset(), repr=False, metadata={"key": False})
     has_ct_window: ClassVar[bool] = True
 
     @property
@@ -344,13 +344,7 @@ class DicomSource(SiteSource):
 
     def _make_reader(self, kind: type[_Reader]) -> _Reader:
         choice = self.series or SeriesChoice()
-        return kind(
-            self.broken, self.assume_hu, self.kernels, self.open_cache(), choice, self.unsealed
-        )
-
-    def _make_patient_reader(self, kind: type[_Reader]) -> _Reader:
-        """Return a reader for one patient. It skips the faults, which the survey reports."""
-        return replace(self._make_reader(kind), broken="skip", cache=self.open_patient_cache())
+        return kind(self.broken, self.assume_hu, self.kernels, self.open_cache(), choice)
 
 
 def group_by_series(slices: Sequence[ListedSlice]) -> list[list[ListedSlice]]:

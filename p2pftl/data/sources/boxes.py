@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
-from typing import Annotated, ClassVar, Literal, NamedTuple
+from typing import Annotated, ClassVar, Literal, NamedTuple, cast
 
 import numpy as np
 from annotated_types import Ge, Interval
@@ -34,19 +34,15 @@ from p2pftl.data.findings import (
     SkipReason,
     WarningCollector,
     make_import_error,
+    make_unnamed_rows_error,
     raise_if_error,
     summarize_skip_reasons,
 )
 from p2pftl.data.image_file import ImageMetadata
-from p2pftl.data.import_record import count_unlisted_files, is_imported
-from p2pftl.data.manifest import ManifestRow, list_table_paths
-from p2pftl.data.path_names import is_image, normalise_path
+from p2pftl.data.manifest import ORIGIN_COLUMNS, ManifestRow
+from p2pftl.data.path_names import normalise_path
 from p2pftl.data.patients import hash_samples
-from p2pftl.data.plain_layouts import (
-    ORIGIN_COLUMNS,
-    check_no_table_is_ignored,
-    check_table_needs_no_guess,
-)
+from p2pftl.data.plain_layouts import check_no_table_is_ignored, check_table_needs_no_guess
 from p2pftl.data.series_boxes import SlicePlacement
 from p2pftl.data.slice_geometry import SliceOrientation, compute_letterbox_placement
 from p2pftl.data.sources.dicom import Dicom
@@ -102,6 +98,13 @@ class _SliceBoxes(NamedTuple):
     found: Boxes
     ignored: Boxes
     doubts: Sequence[SkipReason] = ()
+
+
+@dataclass(frozen=True)
+class _SliceSample(Sample):
+    """A slice with the boxes that were listed, so that a later edit of their table is not read."""
+
+    boxes: _SliceBoxes = field(kw_only=True, compare=False, repr=False)
 
 
 @dataclass(repr=False, eq=False, kw_only=True)
@@ -167,7 +170,9 @@ class DicomBoxes(DicomSource):
         contents = [
             (catalogue.checksum, own.found.tolist(), *own.ignored.tolist()) for own in boxes
         ]
-        return replace(catalogue, checksum=hash_samples(catalogue.samples, contents))
+        pairs = zip(catalogue.samples, boxes, strict=True)
+        samples = tuple(_SliceSample(**vars(sample), boxes=own) for sample, own in pairs)
+        return replace(catalogue, samples=samples, checksum=hash_samples(samples, contents))
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] int16 HU.
@@ -177,7 +182,7 @@ class DicomBoxes(DicomSource):
         """
         cohort = self._slices.read(samples)
         headers = self._read_headers(samples)
-        boxes = self._read_boxes(samples, headers)
+        boxes = [sample.boxes for sample in cast("Sequence[_SliceSample]", samples)]
         spacings = tuple(max(header.extent) / self.size for header in headers)
         spacings = spacings if all(header.spacing for header in headers) else ()
         kinds = tuple(np.ones(len(own.found), np.int64) for own in boxes)
@@ -200,7 +205,7 @@ class DicomBoxes(DicomSource):
         wanted = {
             key for header, file in slices for key in list_annotation_lookup_keys(header, file)
         }
-        annotations = read_slice_annotations(self.boxes, self.path, wanted)
+        annotations = read_slice_annotations(self.boxes, self.path, wanted, None, self.list_files)
         return [
             _place_slice_boxes(get_slice_annotation(annotations, header, file), header, self.size)
             for header, file in slices
@@ -275,6 +280,7 @@ class CocoBoxes(FileSource):
         check_ct_pictures_are_grey(self)
         notes = WarningCollector(self.broken, self.open_cache().save_fault_list)
         annotations = self._read_annotations(notes)
+        _object_to_dependent_entries(annotations, notes)
         classes = self.classes or annotations.categories
         listed = [image.select_categories(classes) for image in annotations.images]
         # Decode each image, and check its boxes.
@@ -350,7 +356,6 @@ class CocoBoxes(FileSource):
     def _read_annotations(self, notes: WarningCollector) -> BoxAnnotations:
         """Read the boxes, and check that they have the declared classes."""
         root = normalise_path(self.path)
-        files = list_table_paths(self.path)
         where = self.annotations
         if not where or is_folder(normalise_path(where)):
             problem = "a run reads boxes from one COCO file, but data.annotations names none"
@@ -361,13 +366,13 @@ class CocoBoxes(FileSource):
         annotations = clean_boxes(annotations, self.classes)
         images = annotations.images
         listed = [image.file for image in images]
-        if not is_imported(where):
+        if self._may_need_guess(where):
             named = {key for key in ORIGIN_COLUMNS if any(getattr(one, key) for one in images)}
             check_table_needs_no_guess(root, listed, where, "split" in named)
             if "patient" not in named:
-                check_no_table_is_ignored(files, {"label", *named}, self.path)
+                check_no_table_is_ignored(self.list_files(root), {"label", *named}, self.path)
         notes.findings += annotations.warnings
-        count_unlisted_files([*filter(is_image, files)], {*listed}, root, where, notes)
+        self._count_unlisted_files(where, root, listed, notes)
         # A single site may lack a declared category, but a complete data set may not.
         categories = annotations.categories
         missing = [name for name in self.classes if name not in categories]
@@ -431,6 +436,7 @@ class CocoBoxes(FileSource):
             make_sample=partial(BoxSample, edges=edges, kinds=kinds),
             signature=facts.signature,
             grey_fingerprint=facts.grey_fingerprint,
+            key=image.patient or image.original or name,
         )
 
     def _find_box_orientation(
@@ -482,8 +488,17 @@ class CocoBoxes(FileSource):
             size=self.size,
             window=self.window,
             colour=self.colour,
+            independent_patients=self.independent_patients,
             cache_folder=self.cache_folder,
         )
+
+
+def _object_to_dependent_entries(annotations: BoxAnnotations, notes: WarningCollector) -> None:
+    """Object to annotations in which one image's entry may decide about another's."""
+    # Skipping a repeated or ambiguous entry would let one patient oust another.
+    notes.objections += [image.error for image in annotations.images if image.error]
+    if len({bool(image.patient) for image in annotations.images}) > 1:
+        notes.objections.append(make_unnamed_rows_error("data.annotations"))
 
 
 def _number_boxes(image: AnnotatedImage, classes: Sequence[str]) -> tuple[int, ...]:

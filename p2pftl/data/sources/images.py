@@ -18,7 +18,6 @@ from p2pftl.data.archives import (
     explain_unsupported_file,
     find_archive,
     is_folder,
-    list_files_and_zip_members,
     open_file,
 )
 from p2pftl.data.cache.decode_cache import ListedFile
@@ -42,6 +41,7 @@ from p2pftl.data.findings import (
     DataWarning,
     SkipReason,
     WarningCollector,
+    make_unnamed_rows_error,
     raise_if_error,
 )
 from p2pftl.data.image_file import (
@@ -49,12 +49,10 @@ from p2pftl.data.image_file import (
     ImageMetadata,
     PictureDecoder,
 )
-from p2pftl.data.import_record import count_unlisted_files, is_imported
 from p2pftl.data.manifest import (
     Manifest,
     ManifestRow,
     check_has_table,
-    list_table_paths,
     parse_manifest,
 )
 from p2pftl.data.path_names import is_image, normalise_path
@@ -203,12 +201,20 @@ class Images(FileSource):
             for row, key in zip(rows, keys, strict=True)
             if row.file in facts
         ]
-        for item in items:  # an operator knows a patient folder by its own name
-            folder = item.names[0].rpartition("/")[2]
+        for item in items:
+            is_named = item.row.patient and item.row.patient not in lines
+            unnamed = item.row.bag or item.row.original or item.names[0]
+            item.key = item.row.patient if is_named else unnamed
+            folder = item.names[0].rpartition("/")[2]  # an operator knows a folder by its own name
             if folder in item.file.parent.parts:
                 item.given_ids = (*item.names, folder)
+                # Plain numbers start anew in each folder. Any other name is one person everywhere.
+                if not (self.manifest or folder.isdecimal()):
+                    item.key = folder
         for item, line in zip(items, _find_lines(items, manifest), strict=True):
             item.line = line
+        if len({bool(row.patient if group == "patient" else row.bag) for row in rows}) > 1:
+            notes.objections.append(make_unnamed_rows_error(root))
         if group != "patient":
             notes.findings.append(self._explain_missing_patients(group))
         return Listing(
@@ -282,17 +288,14 @@ class Images(FileSource):
     def _list_rows(self, root: str, notes: WarningCollector) -> tuple[list[ManifestRow], Manifest]:
         """List the images with their labels, and return the manifest that they come from."""
         check_has_table(self.targets, self.manifest, self.columns)
-        files = []
-        if self.path:  # without it, the manifest's folder may hold unrelated images
-            if find_archive(self._root) and not is_folder(self._root):
-                open_file(self._root, root, FILE_CAP)  # raises the error for a bad zip file
-            files = list_table_paths(self.path)
+        if self.path and find_archive(self._root) and not is_folder(self._root):
+            open_file(self._root, root, FILE_CAP)  # raises the specific error for a bad zip file
         if not self.manifest:
+            files = self.list_files(root)
             _check_other_files(files, root, notes)
-            manifest = read_class_folders(
-                self._root, files, self.folders, self.get_declared_classes(), notes
-            )
-            return _list_table_images(manifest, WarningCollector()), manifest
+            classes = self.get_declared_classes()
+            manifest = read_class_folders(self._root, files, self.folders, classes, notes)
+            return _list_table_images(manifest, self, WarningCollector()), manifest
         table = read_table(self.manifest, allow_ragged=True)
         manifest = parse_manifest(
             table,
@@ -304,14 +307,13 @@ class Images(FileSource):
             notes=notes,
         )
         notes.findings += manifest.findings
-        rows = _list_table_images(manifest, notes)
+        rows = _list_table_images(manifest, self, notes)
         listed = [row.file for row in rows]
-        if not is_imported(self.manifest):
+        if self._may_need_guess(self.manifest):
             check_table_needs_no_guess(self._root, listed, self.manifest, "split" in table.columns)
-        images = [*filter(is_image, files)]
-        count_unlisted_files(
-            images, {*listed, *manifest.left_out}, self._root, self.manifest, notes
-        )
+        if self.path:  # without it, the manifest's folder may hold unrelated images
+            listed += [*manifest.left_out, *(row.file for row in manifest.rows)]
+            self._count_unlisted_files(self.manifest, self._root, listed, notes)
         return rows, manifest
 
     def check_images(
@@ -328,7 +330,7 @@ class Images(FileSource):
         Raises:
             DataError: E330 for 16-bit images that would be clipped or lose their contrast
         """
-        self._check_contrast(facts, root)
+        self._check_contrast(facts, root, notes)
         notes.totals["images"] = len(facts)
         reasons = notes.reasons["images"]
         reasons += [reason for image in facts for reason in image.reasons]
@@ -343,7 +345,9 @@ class Images(FileSource):
         window = {"hu_window": self.hu_window} if self.hu_window else {}
         return {"stretch": self.stretch, "deep_range": self.value_range_16bit, **ranges, **window}
 
-    def _check_contrast(self, facts: Sequence[ImageMetadata], root: str) -> None:
+    def _check_contrast(
+        self, facts: Sequence[ImageMetadata], root: str, notes: WarningCollector
+    ) -> None:
         ranges = np.array([image.deep_range for image in facts if image.deep_range])
         if not len(ranges):
             return
@@ -367,7 +371,8 @@ class Images(FileSource):
         else:
             offset = 1024
         fix += f"; for lungs in files of HU + {offset} use [{offset - 550}, 1500]"
-        raise DataError(codes.UNREADABLE_IMAGE, f"16-bit images {problem}", where=root, fix=fix)
+        error = DataError(codes.UNREADABLE_IMAGE, f"16-bit images {problem}", where=root, fix=fix)
+        self.refuse_cohort(error, notes)
 
     def _assign_patients(self, rows: Sequence[ManifestRow]) -> tuple[Group, list[str]]:
         """Group images for splitting; return the kind of grouping and each image's group."""
@@ -461,7 +466,9 @@ def _check_other_files(files: Sequence[Path], root: str, notes: WarningCollector
     select_images(files, root, notes)
 
 
-def _list_table_images(manifest: Manifest, notes: WarningCollector) -> list[ManifestRow]:
+def _list_table_images(
+    manifest: Manifest, source: Images, notes: WarningCollector
+) -> list[ManifestRow]:
     """Expand manifest rows into one row per image, treating a listed folder as one patient."""
     rows = manifest.rows
     named = {row.file: row for row in rows if not is_folder(row.file)}
@@ -469,7 +476,7 @@ def _list_table_images(manifest: Manifest, notes: WarningCollector) -> list[Mani
     for row in sorted(rows, key=lambda row: -len(row.file.parts)):
         if row.file in named:
             continue
-        found = list_files_and_zip_members(row.file, row.where)
+        found = source.list_files(row.file, row.where)
         files = select_images(found, row.where, notes)
         if not files:
             problem = "the folder named in the manifest has no image"

@@ -17,13 +17,13 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import is_folder, list_files_and_zip_members
+from p2pftl.data.cells import normalize_category
 from p2pftl.data.class_names import check_for_renamed_classes
 from p2pftl.data.cohort import Catalogue, Sample, Window
 from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.image_file import FORMATS
-from p2pftl.data.import_record import count_unlisted_files
-from p2pftl.data.manifest import ManifestRow, list_table_paths
+from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.npz_file import is_npz
 from p2pftl.data.path_names import is_image, normalise_path
 from p2pftl.data.patients import name_patient_by_path
@@ -45,7 +45,6 @@ from p2pftl.data.volumes.case_reader import (
 )
 from p2pftl.data.volumes.cases import (
     NNUNET_FILE,
-    STRAY_NAME,
     Case,
     CaseList,
     check_has_mask,
@@ -186,8 +185,7 @@ class Volumes(VolumeSource):
         """
         finder = self._make_reader(VolumeFinder) if self.pictures else self._make_finder()
         try:
-            listing = self._list_cases(finder.notes)
-            return self._list_volumes(listing, range(len(listing.cases)), finder)
+            return self._list_volumes(self._list_cases(finder.notes), finder)
         except DataError:
             if self.pictures or not _holds_only_pictures(self.path):
                 raise
@@ -203,16 +201,12 @@ class Volumes(VolumeSource):
         cases = cast("Sequence[_CaseSample]", catalogue.samples)
         return replace(catalogue, samples=tuple(replace(one, nested=nested) for one in cases))
 
-    def _list_volumes(
-        self, listing: CaseList, indices: Sequence[int], finder: VolumeFinder
-    ) -> Listing:
-        """List the volumes of some cases, whose positions in the data set are `indices`."""
+    def _list_volumes(self, listing: CaseList, finder: VolumeFinder) -> Listing:
         decoder = self._make_decoder(listing)
         patterns = decoder.patterns
         finder.unit = "images" if self.pictures else "volumes"
         finder.notes.findings += listing.findings
         cases = self._index_cases(listing, decoder, finder)
-        cases = [replace(own, index=indices[own.index]) for own in cases]
         finder.notes.findings += explain_mask_changes(
             [own.facts.account for own in cases], finder.unit
         )
@@ -239,7 +233,7 @@ class Volumes(VolumeSource):
         return replace(
             found,
             classes=tuple(patterns),
-            sites=[own.case.site for own in cases],
+            sites=[normalize_category(own.case.site) for own in cases],
             input_facts={**found.input_facts, **known},
         )
 
@@ -374,17 +368,18 @@ class Volumes(VolumeSource):
             ),
             slice_mm=0.0 if self.pictures else thickness,
             signature=own.facts.volume.signature,
+            key=case.patient if is_named or case.row else str(case.image),
         )
 
     def _list_cases(self, notes: WarningCollector) -> CaseList:
-        read = list_picture_cases if self.pictures else list_cases
-        listing = read(self.path, self.manifest, notes)
+        if self.pictures:
+            listing = list_picture_cases(self.path, self.manifest, notes)
+        else:
+            listing = list_cases(self.path, self.manifest, notes, self.open_cache().is_visible)
         if self.manifest:
-            listed = {path for case in listing.cases for path in (case.image, *case.masks)}
-            listed.update(fault.file for fault in (*notes.faults, *notes.skipped) if fault.file)
-            files = [file for file in list_table_paths(self.path) if not is_text_file(file)]
-            files = [file for file in files if not STRAY_NAME.fullmatch(file.name)]
-            count_unlisted_files(files, listed, normalise_path(self.path), self.manifest, notes)
+            listed = [path for case in listing.cases for path in (case.image, *case.masks)]
+            listed += [fault.file for fault in (*notes.faults, *notes.skipped) if fault.file]
+            self._count_unlisted_files(self.manifest, normalise_path(self.path), listed, notes)
         return listing.select_sites(self.sites)
 
     def _index_cases(
@@ -412,7 +407,7 @@ class Volumes(VolumeSource):
             decoder if self.is_resampled else decoder.reader, volumes
         )
         # A structure is known in a case if it has a mask there or is declared complete.
-        complete = {*self.complete, *_find_complete(listing, decoder.patterns, decoded)}
+        complete = {*self.complete, *_find_complete(listing, decoder.patterns)}
         cases: dict[int, _ListedCase] = {}
         results: list[VolumeMetadata | DataError] = []
         for k, ((index, case, files), facts) in enumerate(zip(found, decoded, strict=True)):
@@ -510,14 +505,12 @@ def _take_most_common(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
     return dict(pair for pair, _ in reversed(Counter(pairs).most_common()))
 
 
-def _find_complete(
-    listing: CaseList, patterns: Mapping[str, str], decoded: Sequence[CaseMetadata | DataError]
-) -> set[str]:
-    """Return the names of the segmented structures, but only for a fully annotated data set."""
+def _find_complete(listing: CaseList, patterns: Mapping[str, str]) -> set[str]:
+    """Return the structures that a fully annotated data set declares, by name or by mask value."""
     if not listing.complete:
         return set()
-    found = {name for facts in decoded if isinstance(facts, CaseMetadata) for name in facts.boxes}
-    return found | _match_labels(patterns, listing.labels)
+    values = [str(value) for own in listing.labels.values() for value in own]
+    return _match_labels(patterns, [*listing.labels, *values])
 
 
 def _find_nesting(cases: Sequence[_ListedCase], names: Sequence[str]) -> dict[str, list[str]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, islice, repeat
@@ -14,19 +14,24 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.archives import find_archive
-from p2pftl.data.files import list_files, natural_sort_key
-from p2pftl.data.findings import DataWarning, WarningCollector, make_import_error
+from p2pftl.data.cells import normalize_category
+from p2pftl.data.files import is_stray_file, list_files, natural_sort_key
+from p2pftl.data.findings import (
+    DataWarning,
+    WarningCollector,
+    make_import_error,
+    make_unnamed_rows_error,
+)
 from p2pftl.data.image_file import FORMATS
 from p2pftl.data.manifest import TEXT_CAP, parse_split, read_json, resolve_cell_path
 from p2pftl.data.plain_layouts import check_no_table_is_ignored
-from p2pftl.data.tables import read_table
+from p2pftl.data.tables import TABLE_SUFFIXES, read_table
 from p2pftl.data.volumes.formats import is_volume_file
 from p2pftl.data.volumes.pictures import ArrayRow
 
 TABLE_COLUMNS = "file,mask[,patient][,site][,split][,structures]"
 NNUNET_FILE = "dataset.json"
 _CT_NAME = re.compile(r"(?i)(?<![a-z])(cb|ce|nc)?ct(a|res)?(?![a-z])")  # not SPECT or nonCT
-STRAY_NAME = re.compile(r"(?i)thumbs\.db|desktop\.ini|.*\.(csv|json|md|txt|z?raw|raw\.gz)")
 _CHANNEL = re.compile(r"_(\d{4})(?=\.[a-z]+(\.gz)?$)")
 
 
@@ -94,7 +99,9 @@ class CaseList:
                 problem = f"no case is from the site {site}"
                 fix = suggest_name(site, known)
                 raise DataError(codes.SCANNER_MISMATCH, problem, where="data.sites", fix=fix)
-        chosen = replace(self, cases=tuple(c for c in self.cases if c.site in (sites or [c.site])))
+        wanted = {*map(normalize_category, sites)}
+        cases = (c for c in self.cases if not sites or normalize_category(c.site) in wanted)
+        chosen = replace(self, cases=tuple(cases))
         notes = []
         if others := len(self.cases) - len(chosen.cases):
             problem = "left out: their site is not in data.sites"
@@ -104,26 +111,31 @@ class CaseList:
         return replace(chosen, findings=(*self.findings, *notes))
 
 
-def list_cases(path: str, table: str | None, notes: WarningCollector | None = None) -> CaseList:
+def list_cases(
+    path: str,
+    table: str | None,
+    notes: WarningCollector | None = None,
+    is_visible: Callable[[Path], bool] = bool,
+) -> CaseList:
     """List the cases of a data set without opening volumes.
 
     Args:
         path: folder of the files, or a table
         table: CSV table whose files are relative to `path`, or None
         notes: records the faulty lines of a table. By default they are an error.
+        is_visible: tells which files of the patient folders may be seen, by default all
 
     Raises:
         DataError: E301, E307, E308, E330, E334, E335
     """
     root = Path(path).expanduser()
-    if table:
-        return _read_cases_table(table, root, notes)
-    if root.is_file():
-        return _read_cases_table(path, root.parent, notes)
+    if table or root.is_file():
+        is_table = not table or root.suffix.lower() in TABLE_SUFFIXES
+        return _read_cases_table(table or path, root.parent if is_table else root, notes)
     if (root / NNUNET_FILE).is_file():
         return list_nnunet_cases(path, root)
     # In any other layout, each subfolder or zip file holds one patient.
-    files = list_files(path)
+    files = [file for file in list_files(path) if is_visible(file) or find_archive(file)]
     check_no_table_is_ignored([file for file in files if file.parent == root], {"label"}, path)
     folders = list_patient_folders(root, files)
     if not folders:
@@ -192,6 +204,7 @@ def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) ->
     cases = []
     images: dict[Path, int] = {}
     content = read_table(table, allow_ragged=True)
+    content.refuse_synonyms(("file", "patient", "site", "split"))
     content.require_columns(("file", "mask"), TABLE_COLUMNS)
     collector = notes or WarningCollector("refuse")
     content.record_line_count_and_errors(collector)
@@ -201,7 +214,9 @@ def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) ->
             if (first := images.setdefault(case.image, number)) != number:
                 problem = "the same image is in an earlier line"
                 fix = f"it is already in line {first}; keep one of the lines"
-                raise DataError(codes.INVALID_MANIFEST, problem, where=case.where, fix=fix)
+                error = DataError(codes.INVALID_MANIFEST, problem, where=case.where, fix=fix)
+                collector.record_conflict(error, file=case.image)
+                continue
             cases.append(case)
     if notes is None:
         collector.raise_collected_errors()
@@ -214,14 +229,15 @@ def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) ->
             where=table,
             fix="add lines below file,mask",
         )
-    warnings = *content.findings, *content.check_aliases(("patient", "site", "split"))
-    names_patients = any(cells.get("patient") for _, cells in content.lines)
+    warnings = content.findings
+    names_patients = content.has_values("patient")
     unnamed = sum(not cells.get("patient") for _, cells in content.lines)
     if names_patients and unnamed:
         problem = "name no patient, and count as one patient each"
         warnings += (
             DataWarning(codes.PATIENT_IDENTITY, problem, unnamed, len(content.lines), "lines"),
         )
+        collector.objections.append(make_unnamed_rows_error(table))
     channel = _parse_channel(content.lines[0][1])
     has_gaps = names_patients and unnamed > 0
     return CaseList(
@@ -249,7 +265,7 @@ def list_nnunet_cases(path: str, root: Path) -> CaseList:
     for images, masks, split in (("imagesTr", "labelsTr", ""), ("imagesTs", "labelsTs", "test")):
         if split and not (root / masks).is_dir():
             continue
-        found = [file for file in list_files(root / images) if not STRAY_NAME.fullmatch(file.name)]
+        found = [file for file in list_files(root / images) if not is_stray_file(file)]
         named = {
             file.name
             for file in (root / masks).glob("*")

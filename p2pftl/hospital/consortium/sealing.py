@@ -49,7 +49,8 @@ from p2pftl.hospital.privacy.patients import (
     needs_patient_ids,
     protects_patients,
 )
-from p2pftl.hospital.privacy.sealed_cohort import hash_samples, list_files_to_seal
+from p2pftl.hospital.privacy.sealed_cohort import hash_samples
+from p2pftl.hospital.privacy.sealed_files import list_files_to_seal
 from p2pftl.hospital.privacy.twin_ledger import TrainingPatients
 from p2pftl.hospital.received import list_received_studies, use_received_studies
 from p2pftl.hospital.site_plan import (
@@ -58,7 +59,6 @@ from p2pftl.hospital.site_plan import (
     load_site_scenario,
     load_twin_data,
     read_extracted_terms,
-    reload_data_source,
 )
 from p2pftl.hospital.site_run import is_federation_over
 from p2pftl.reporting.results.table import Table
@@ -100,8 +100,7 @@ def preview_cohort_to_seal(
     """
     site = experiment.site
     _check_can_seal(experiment, is_continuous=is_continuous)
-    source = reload_data_source(find_run_folder(site, experiment.terms))
-    files = list_files_to_seal(site, source)  # first, so that the checks see every one of them
+    files = list_files_to_seal(site)  # first, so that the checks see every one of them
     cohorts, digests = list_cohorts(experiment, "seal")
     check_twins_agree_on_patients({name: one.catalogue for name, one in cohorts.items()})
     protected = _select_protected(cohorts)

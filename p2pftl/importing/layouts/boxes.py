@@ -22,8 +22,7 @@ from p2pftl.data.coco_file import read_coco_file
 from p2pftl.data.findings import WarningCollector, summarize_skip_reasons
 from p2pftl.data.image_file import read_upright_size
 from p2pftl.data.import_record import is_imported
-from p2pftl.data.manifest import JSON_CAP, list_table_paths
-from p2pftl.data.plain_layouts import ORIGIN_COLUMNS
+from p2pftl.data.manifest import JSON_CAP, ORIGIN_COLUMNS, list_table_paths
 from p2pftl.importing.imported_data import ImportedData, format_cell
 from p2pftl.importing.layouts.box_files import read_voc_boxes, read_yolo_boxes
 from p2pftl.importing.layouts.image_folder import ImageFolder

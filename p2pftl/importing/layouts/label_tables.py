@@ -52,7 +52,7 @@ class MatchedTable:
     @property
     def other_columns(self) -> list[str]:
         """The columns whose meaning is unknown."""
-        known = {"", self.id_column, "study", "series", *self.sources, *self.sources.values()}
+        known = {"", "image", self.id_column, "study", "series", *self.sources, *self.sources.values()}
         return [name for name in self.table.columns if name not in known]
 
     def name_column(self, standard: str, name: str) -> MatchedTable:
@@ -148,6 +148,7 @@ class TableReader:
         hint = split or self.folder.find_splits_of_files([matched.path])[matched.path]
         # A column of sites keeps its own name too, because it can serve as a subgroup.
         renamed = {name for key, name in matched.sources.items() if key not in ("site", "scanner")}
+        renamed.add("image")  # `read_table` has copied it to `file`
         columns = [name for name in table.columns if name in matched.sources or name not in renamed]
         for number, cells in table.lines:
             row = {name: read_cell(table, cells, name) for name in columns if name}
