@@ -35,10 +35,8 @@ ProgressCallback = Callable[[int, int], None]
 Window = tuple[float, Annotated[float, Gt(0)]]
 """Centre and width in HU of the intensity range that is passed to the network."""
 
-Group = Literal["patient", "group", "block", "image"]
+Group = Literal["patient", "block", "image"]
 """The unit of data that a split always keeps together."""
-WHOLE_PATIENTS = ("patient", "group")
-"""The units that keep a patient together. A "group" is a patient according to the file names."""
 
 ImageLocation = tuple[str, int, str]
 """File, frame or row in the file, and part of the archive ("" for other files)."""
@@ -130,8 +128,8 @@ class Catalogue:
         amounts: the names in `classes` whose targets take values other than 0 and 1
         checksum: hash of the pixels, labels and patients, independent of where the files are
             stored, or "" if unknown
-        group: meaning of `Sample.patient`: a patient or, if patients are unknown, a group by file
-            name, a block of neighbouring images or a single image
+        group: meaning of `Sample.patient`: a patient or, if patients are unknown, a block of
+            neighbouring images, or a single image with its copies
         identities: identity of each sample. Required only in the catalogue of a live site.
         copy_groups: a key for each sample that its near copies share, or empty. A simulation needs
             it only for copies in different given parts, as the others share `Sample.patient`.

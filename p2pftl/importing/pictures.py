@@ -119,7 +119,7 @@ def _drop_masks(rows: Sequence[Row], folder: ImageFolder) -> Iterator[Row]:
         masks.clear()
     with_masks = {parent for mask in masks for parent in mask.parents}
     images = defaultdict(list)
-    for image in folder.images if masks else ():
+    for image in folder.images:
         for parent in with_masks.intersection(image.parents):
             images[parent].append(format_cell(folder.root, image))
     for row in rows:

@@ -52,7 +52,7 @@ class DataSection:
         per_patient: whether each patient is read and assigned alone, as `privacy` always does.
             Set it to give a run without privacy the patients and the split of a private run
         one_image_per_patient: declares that each image or volume is of another patient, for data
-            that name none. Without patients, groups or this key, no method is called better
+            that name none. Without patients or this key, no method is called better
     """
 
     source: DataSource

@@ -35,7 +35,7 @@ def declare_images_as_patients(catalogue: Catalogue) -> Catalogue:
     """Apply `data.one_image_per_patient`. Copies of an image remain one patient.
 
     Raises:
-        DataError: E306 if the images are in blocks or groups, which contradicts the declaration
+        DataError: E306 if the images are in blocks, which contradicts the declaration
     """
     if catalogue.group not in ("image", "patient"):
         problem = (

@@ -96,7 +96,7 @@ class DatasetInfo(TypedDict, total=False):
 
     Attributes:
         is_colour: present if the images are read as RGB
-        group: what counts as a patient without patients: "group", "block", "image" or "volume"
+        group: what counts as a patient without patients: "block", "image" or "volume"
         unit: what a label belongs to, such as "study", unless that is an image
         cases: number of such units
         pooling: a description of how slices are pooled into one prediction per unit

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.data.cohort import WHOLE_PATIENTS, Catalogue, PatientSplit, Sample, Shard
+from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
 from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.holdout.partition_table import PartitionTable
 from p2pftl.data.holdout.shards import check_one_split_per_patient, check_shards, split_into_shards
@@ -128,7 +128,7 @@ def list_split_keys(catalogue: Catalogue) -> list[str]:
     """
     if not catalogue.identities:  # a custom data source, whose keys are its own
         return [sample.patient for sample in catalogue.samples]
-    if catalogue.group in WHOLE_PATIENTS:
+    if catalogue.group == "patient":
         return [(one.patient or one.images)[0].hex() for one in catalogue.identities]
     return [(one.images or one.patient)[0].hex() for one in catalogue.identities]
 

@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.bags import BagMembership, encode_keys_as_integers, group_rows
-from p2pftl.data.cohort import WHOLE_PATIENTS, SiteSource
+from p2pftl.data.cohort import SiteSource
 from p2pftl.data.faults import Fault, format_fault_list, summarize_faults
 from p2pftl.data.manifest import Manifest
 from p2pftl.data.patients import pseudonymize_keys
@@ -105,7 +105,7 @@ def _check_patients_are_distinct(listing: Listing, source: SiteSource) -> None:
     Raises:
         DataError: E305 if two patients share an image, E306 for doubtful ids
     """
-    if listing.group not in WHOLE_PATIENTS:
+    if listing.group != "patient":
         return
     items = listing.items
     sites = [item.row.scanner if source.has_masks else item.row.site for item in items]

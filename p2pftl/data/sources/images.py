@@ -208,9 +208,6 @@ class Images(FileSource):
             folder = item.names[0].rpartition("/")[2]  # an operator knows a folder by its own name
             if folder in item.file.parent.parts:
                 item.given_ids = (*item.names, folder)
-                # Plain numbers start anew in each folder. Any other name is one person everywhere.
-                if not (self.manifest or folder.isdecimal()):
-                    item.key = folder
         for item, line in zip(items, _find_lines(items, manifest), strict=True):
             item.line = line
         if len({bool(row.patient if group == "patient" else row.bag) for row in rows}) > 1:

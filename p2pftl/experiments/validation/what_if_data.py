@@ -15,7 +15,7 @@ import numpy.typing as npt
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import is_folder
 from p2pftl.data.bags import Bags, Rows, encode_keys_as_integers
-from p2pftl.data.cohort import WHOLE_PATIENTS, Cohort, Sample, stack_targets
+from p2pftl.data.cohort import Cohort, Sample, stack_targets
 from p2pftl.data.dicom.patient_ids import is_placeholder_id
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.data.path_names import is_image
@@ -121,9 +121,7 @@ class _Labelled:
                 f"the run had rescanned {rescanned:,} images, and each change adds to that"
             )
         labels = data.labels if data.model.is_classifier else stack_targets(data.scored_samples)
-        return Cases(
-            data.bags, data.patients, data.catalogue.group in WHOLE_PATIENTS, notes, labels
-        )
+        return Cases(data.bags, data.patients, data.catalogue.group == "patient", notes, labels)
 
 
 class _Unlabelled:

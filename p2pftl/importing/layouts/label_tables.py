@@ -52,7 +52,15 @@ class MatchedTable:
     @property
     def other_columns(self) -> list[str]:
         """The columns whose meaning is unknown."""
-        known = {"", "image", self.id_column, "study", "series", *self.sources, *self.sources.values()}
+        known = {
+            "",
+            "image",
+            self.id_column,
+            "study",
+            "series",
+            *self.sources,
+            *self.sources.values(),
+        }
         return [name for name in self.table.columns if name not in known]
 
     def name_column(self, standard: str, name: str) -> MatchedTable:

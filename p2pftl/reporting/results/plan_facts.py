@@ -127,12 +127,12 @@ class PlanInfo:
 
     @property
     def split_unit(self) -> str:
-        """The unit of the split: "patient", "group", "block", "image" or "volume"."""
+        """The unit of the split: "patient", "block", "image" or "volume"."""
         return self.data.get("group", "patient")
 
     @property
     def has_groups(self) -> bool:
-        """Whether patients, groups or blocks are split, and not single images or volumes."""
+        """Whether patients or blocks are split, and not single images or volumes."""
         return self.split_unit not in ("image", "volume")
 
     @property

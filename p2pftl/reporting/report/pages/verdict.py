@@ -280,11 +280,6 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
         yield "No twin merged the model of another."
     if run.synthetic:
         yield "The images are synthetic, so the results do not apply to real patients."
-    elif group == "group":
-        yield (
-            "Groups in the file names stand in for patients. A patient with several groups would"
-            " inflate the scores."
-        )
     elif group != "patient":
         unit = "blocks of neighbouring files" if group == "block" else f"single {group}s"
         yield (

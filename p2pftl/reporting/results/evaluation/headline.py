@@ -22,7 +22,6 @@ import numpy as np
 
 from p2pftl.core.intervals import Estimate, Interval, average_models, average_sites
 from p2pftl.core.metrics import Metric, MetricSet
-from p2pftl.data.cohort import WHOLE_PATIENTS
 from p2pftl.reporting.results.chance import describe_chance_caveat
 from p2pftl.reporting.results.evaluation.partial_scores import (
     PerCaseScores,
@@ -108,7 +107,7 @@ class EvaluatedRun(NamedTuple):
 
 def may_divide_patients(split_unit: str) -> bool:
     """Return whether a split by this unit may put one patient into training and test."""
-    return split_unit not in WHOLE_PATIENTS
+    return split_unit != "patient"
 
 
 def list_score_caveats(
