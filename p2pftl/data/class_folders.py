@@ -104,7 +104,7 @@ def _check_are_classes(rows: Sequence[ManifestRow], classes: Collection[str], wh
     elif any(
         _NO_CLASS_NAME.fullmatch(name) or UNLABELLED_NAME.fullmatch(name)
         for name in {row.label for row in rows}.difference(classes)
-    ):
+    ) or any((row.split, row.label.lower()) == ("test", "unknown") for row in rows):
         problem = "some folders are named like sites, batches or unlabelled images"
     elif len({bool(row.split) for row in rows}) > 1:
         problem = "some folders lie beside the train, val or test folders"

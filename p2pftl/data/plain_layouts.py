@@ -23,9 +23,7 @@ from p2pftl.data.tables import TABLE_SUFFIXES, Table, read_table
 
 MAX_TABLES = 20
 _OUTPUT_NAME = re.compile(r"(?i)submission|prediction")
-_MASK_MARK = re.compile(
-    r"[ _.-]*(masks?|seg(mentations?)?|gt|labels?|anno\w*|superpixels)([ _-]\d)?"
-)
+_MASK_MARK = re.compile(r"(masks?|seg(mentations?)?|gt|labels?|anno(tations?)?|superpixels)")
 _MASK_FOLDER = re.compile(r"(?i)(.*[ _-])?(masks|segmentations|ground[ _-]?truths?)|mask|gt|labels")
 
 
@@ -58,15 +56,13 @@ def check_no_table_is_ignored(files: Sequence[Path], known: Collection[str], whe
 
 
 def check_has_no_masks(root: Path, images: Sequence[Path], where: str) -> None:
-    """Raise E335 if some of the images are named as masks of others, as 7_mask.png is of 7.png."""
-    stems = {image.stem.lower() for image in images}
-    folders = list_parent_folder_names(root, images)
+    """Raise E335 if some of the images, but not all, are named like 7_mask.png or masks/7.png."""
     are_masks = set()
-    for image, names in folders.items():
-        stem = image.stem.lower()
-        unmarked = _MASK_MARK.sub("", stem).strip(" _.-")
-        has_image = unmarked != stem and unmarked in stems
-        are_masks.add(has_image or any(map(_MASK_FOLDER.fullmatch, names)))
+    for image, names in list_parent_folder_names(root, images).items():
+        mark = find_matching_word(image.stem, _MASK_MARK)
+        # The files of a class such as with_mask may repeat its name.
+        is_marked = bool(mark) and mark not in "/".join(names[-1:]).lower()
+        are_masks.add(is_marked or any(map(_MASK_FOLDER.fullmatch, names)))
     if len(are_masks) > 1:
         raise make_import_error("some of the images seem to be segmentation masks", where)
 

@@ -11,7 +11,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cells import is_missing
 from p2pftl.data.column_aliases import ALIASES, SPLIT_NAMES, simplify_column_name
-from p2pftl.data.tables import Table
+from p2pftl.data.tables import Table, clean_cell
 
 
 def list_cells(table: Table, column: str) -> list[str]:
@@ -60,7 +60,7 @@ def make_column_question(table: Table, standard: str, names: Iterable[str]) -> D
 def copy_columns(table: Table, sources: Mapping[str, str]) -> Table:
     """Return the table with a copy of some columns. `sources` maps each new name to an old one."""
     lines = tuple(
-        (number, cells | {new: cells[old] for new, old in sources.items()})
+        (number, cells | {new: clean_cell(new, cells[old]) for new, old in sources.items()})
         for number, cells in table.lines
     )
     return replace(table, columns=tuple(dict.fromkeys([*table.columns, *sources])), lines=lines)

@@ -11,6 +11,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Sample
 from p2pftl.data.manifest import ORIGIN_COLUMNS
+from p2pftl.data.patients import normalize_patient_id
 from p2pftl.data.sources.table_patients import ids_restart_at_sites
 from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.layouts.label_tables import STANDARD_NAMES, MatchedTable, TableReader
@@ -113,7 +114,7 @@ def _separate_sites(data: ImportedData) -> ImportedData:
     if not ids_restart_at_sites(ids, sites):
         return data
     rows = [
-        {**row, "patient": patient and f"{site}/{patient}"}
+        {**row, "patient": patient and f"{site}/{normalize_patient_id(patient)}"}
         for row, patient, site in zip(data.rows, ids, sites, strict=True)
     ]
     problem = (

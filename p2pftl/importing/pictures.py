@@ -60,7 +60,7 @@ def _find_other_labels(reader: TableReader, paired: ImportedData) -> ImportedDat
         if error.code != codes.AMBIGUOUS_LAYOUT:
             raise
         return None
-    return None if data.is_unlabelled else data
+    return data if data.rows and not data.is_unlabelled else None
 
 
 def _import_boxes_or_classes(reader: TableReader) -> ImportedData:

@@ -15,6 +15,7 @@ from p2pftl.data.patients import make_sample_identity
 from p2pftl.data.sources.images import Images
 from p2pftl.data.tables import read_table
 from tests.support.data.image_folders import catch_image_error, table
+from tests.support.data.imports import import_source
 
 
 def list_images(root: Path, columns: str, lines: Sequence[str], **keys: Any) -> Catalogue:
@@ -101,7 +102,6 @@ def test_spellings_of_a_site_count_as_one_site(tmp_path: Path) -> None:
     [
         ("7,x 7.0,x 007,x 70,x 1e+05,x 100000,x", [0, 0, 0, 1, 2, 2]),
         ("1.1,x 1.10,x 12345678901234567890,x 12345678901234567891,x", [0, 1, 2, 3]),
-        ("1,x 2,x 3,x 1,y 2,y 2.0,y", [0, 1, 2, 3, 4, 4]),
         ("1,x 2,x 3,x 4,x 3,y 4,y", [0, 1, 2, 3, 2, 3]),
     ],
 )
@@ -111,6 +111,14 @@ def test_differently_formatted_patient_ids_are_grouped_into_the_right_patients(
     lines = [f"{k % 2},{cell}" for k, cell in enumerate(cells.split())]
     catalogue = list_images(tmp_path, "label,patient,site", lines)
     assert number_patients(catalogue.samples).tolist() == patients
+
+
+def test_patient_ids_that_start_anew_at_each_site_need_an_import(tmp_path: Path) -> None:
+    lines = ["0,1,x", "1,2,x", "0,3,x", "1,1,y", "0,2,y", "1,2.0,y"]
+    with pytest.raises(DataError, match="E335"):
+        list_images(tmp_path, "label,patient,site", lines)
+    samples = import_source(tmp_path).list_samples({}, 0).samples
+    assert number_patients(samples).tolist() == [0, 1, 2, 3, 4, 4]
 
 
 def test_patient_ids_are_not_normalised_under_differential_privacy(tmp_path: Path) -> None:

@@ -56,6 +56,8 @@ def read_column(name):
         (",scan,bleeding", "{row},{n},{ill}"),
         ("id,scan,diagnosis", "{row},{n:03}.png,{ill}"),
         ("where,class", "/home/author/scans/{n:03}.png,{ill}"),
+        (",diagnosis", "{n:03}.png,{ill}"),
+        ("id|path|image|class", "{row}|scans/{n:03}.png|{n:03}.png|{ill}"),
         ("where,class", "scans\\{n:03}.png,{ill}"),
     ],
 )
@@ -85,6 +87,13 @@ def test_column_options_win_over_columns_with_the_standard_names():
     output = new("--label-column=ill", "--patient-column=who", "--site-column=ward")
     assert "of 12 patients" in output
     assert read_column("label") == ["0", "1"] * 12
+    assert read_column("site") == ["a"] * 12 + ["b"] * 12
+
+
+@pytest.mark.parametrize("names", ["patient_id,hospital", "Patient.ID,centre", "mrn,institution"])
+def test_synonyms_of_patient_and_site_are_recognised(names):
+    write_table(f",filename,class,{names}", "{row},{n:03}.png,{ill},{pair}.0,{site}")
+    assert "of 12 patients" in new()
     assert read_column("site") == ["a"] * 12 + ["b"] * 12
 
 

@@ -6,6 +6,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pytest
 from safetensors.numpy import load_file
 from typer.testing import CliRunner
@@ -116,14 +117,19 @@ def test_scenario_that_names_only_a_messy_folder_is_refused_until_it_is_imported
     }
     Path("old.yaml").write_text(json.dumps(scenario))
 
-    def list_checksum(name):
-        return load_scenario(Path(name)).data.source.list_samples({}, 0).checksum
+    def describe(source):
+        catalogue = source.list_samples({}, 0)
+        return sorted(
+            (identity.images, one.label, one.split, np.round(getattr(one, "edges", ()), 2).tolist())
+            for one, identity in catalogue.map_identities().items()
+        )
 
     if layout is not layouts.long_split_names:  # these are plain class folders
         with pytest.raises(DataError, match=r"E335.*p2pftl import"):
-            list_checksum("old.yaml")
+            describe(load_scenario(Path("old.yaml")).data.source)
     invoke("import", "old.yaml")
-    assert list_checksum("old.yaml") == import_source("clean", size=64).list_samples({}, 0).checksum
+    imported = load_scenario(Path("old.yaml")).data.source
+    assert describe(imported) == describe(import_source("clean", size=64))
     assert before == {file: file.read_bytes() for file in DATA.rglob("*") if file.is_file()}
 
 
@@ -222,6 +228,15 @@ def test_damaged_labels_csv_raises_error_instead_of_falling_back_to_class_folder
     write_file(DATA / "labels.csv", "file,label\n0,a\n1,b,c\n")
     with pytest.raises(DataError, match="E334"):
         build_starter()
+
+
+def test_image_label_and_patient_under_dp_do_not_depend_on_other_patients_files():
+    source = Images("data", classes=("benign", "malignant"), independent_patients=True)
+    write_images(DATA, PICTURES[:1], "{split}/{label}/{n}.png")
+    alone = source.list_samples({}, 0)
+    write_images(DATA, PICTURES, "{split}/{label}/{n}.png")
+    together = source.list_samples({}, 0)
+    assert (alone.samples, alone.identities) == (together.samples[:1], together.identities[:1])
 
 
 def test_missing_image_is_not_replaced_by_file_of_same_name_in_other_split():

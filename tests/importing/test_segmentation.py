@@ -248,7 +248,7 @@ def test_starter_is_the_same_if_a_quota_refuses_the_originals(
     write = decode_cache.write_atomically
 
     def write_within_quota(path: Path, content: Any, mode: int) -> None:
-        if isinstance(content, list) and len(content) > 1:  # a header and arrays
+        if isinstance(content, list) and len(content) > 1 and "CaseReader" in path.parts:
             raise OSError(errno.EDQUOT, "quota exceeded")
         write(path, content, mode=mode)
 

@@ -4,6 +4,8 @@ import pytest
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.importing.options import ImportOptions
+from p2pftl.importing.update import import_data
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from tests.support.data.layouts import make_noise, write_file
@@ -17,7 +19,9 @@ def build(folder, empty, *, has_split=True):
         write_file(part / f"labels/{n}.txt", "" if n in empty else "0 0.5 0.5 0.2 0.2")
     base = {"seed": 1, "rounds": 1, "topology": {"use": "ring", "twins": 2}, "task": "detection"}
     data = {"use": "coco_boxes", "path": "data", "size": 64}
-    return build_federation(load_scenario(write_scenario(folder, base, data=data)))
+    file = write_scenario(folder, base, data=data)
+    list(import_data(file, ImportOptions()))
+    return build_federation(load_scenario(file))
 
 
 @pytest.mark.parametrize(("empty", "has_split"), [(0, True), (19, True), (0, False)])

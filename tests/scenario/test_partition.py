@@ -136,7 +136,8 @@ def write_copies(folder: Path, patients: str, *, noise: int = 2) -> Path:
     for k, image in enumerate(pixels):
         Image.fromarray(image.astype(np.uint8)).save(folder / f"{k}.png")
         patient = {"none": "", "each": f"p{k}", "pairs": f"p{k // 2}"}[patients]
-        lines.append(f"{k}.png,{k // 2 % 2},{patient},{'ab'[k % 2]}")
+        site = "ab"[(k // 2 if patients == "pairs" else k) % 2]
+        lines.append(f"{k}.png,{k // 2 % 2},{patient},{site}")
     (folder / "labels.csv").write_text("\n".join(lines))
     scenario = folder / "scenario.yaml"
     scenario.write_text(

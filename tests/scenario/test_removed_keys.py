@@ -14,16 +14,20 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.removed_keys import REMOVED_KEYS
 from tests.support.scenario.scenario_text import Refusal, Write
 
+TASK_OF_SOURCE = {"volumes": "segmentation"}
 METHOD_OF_POLICY = {"lda": "gossip_lda", "clustered": "clustered"}
 
 
 def make_keys(name: str, value: object = None) -> dict[str, str]:
     """Return scenario keys with the section of a removed key, and with its value if given."""
     section, key = name.split(".")
-    policy = REMOVED_KEYS[name].policy
+    policy = REMOVED_KEYS[name].policies[0]
     content = {} if value is None else {key: value}
     if policy:
         content["use"] = policy
+    if section == "data":
+        content["path"] = "."
+        return {"data": json.dumps(content), "task": TASK_OF_SOURCE.get(policy, "classification")}
     text = json.dumps([content] if section == "metrics" else content)
     return {"method": METHOD_OF_POLICY.get(policy, "gossip"), section: text}
 

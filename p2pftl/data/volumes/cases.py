@@ -140,7 +140,9 @@ def list_cases(
     folders = list_patient_folders(root, files)
     if not folders:
         problem = "the data folder holds no patient folders"
-        raise make_import_error(problem, path, "make a folder for each patient")
+        if files:
+            raise make_import_error(problem, path, "make a folder for each patient")
+        raise DataError(codes.DATA_NOT_FOUND, problem, where=path, fix="add the volumes and masks")
     cases = []
     for number, folder in enumerate(folders, 1):
         where = f"{path}: folder {number} of {len(folders)} (sorted by name)"

@@ -6,11 +6,16 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import numpy as np
+import pytest
 from PIL import Image
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.sources.images import Images
+from p2pftl.importing.options import ImportOptions
+from p2pftl.importing.update import import_data
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
+from tests.support.data.imports import import_source
 
 CLASSES = ("ill", "well")
 
@@ -27,7 +32,9 @@ def test_segmentation_masks_with_unpaired_names_are_recognised_by_their_pixels(
 ) -> None:
     write_noise(tmp_path, (f"{name}/{k}_ct.png" for name in CLASSES for k in range(5)))
     write_noise(tmp_path, (f"{name}/{k}_mask.png" for name in CLASSES for k in range(5)), 2)
-    assert len(Images(str(tmp_path)).list_samples({}, 0).samples) == 10
+    with pytest.raises(DataError, match="E335"):
+        Images(str(tmp_path)).list_samples({}, 0)
+    assert len(import_source(tmp_path).list_samples({}, 0).samples) == 10
 
 
 def test_class_folder_with_mask_like_name_is_not_mistaken_for_segmentation_masks(
@@ -43,14 +50,14 @@ def test_stray_image_beside_patient_folders_does_not_break_grouping_by_patient(
 ) -> None:
     names = [f"{CLASSES[k % 2]}/patient{k}/{n}.png" for k in range(10) for n in range(3)]
     write_noise(tmp_path, [*names, "ill/overview.png"])
-    assert len({one.patient for one in Images(str(tmp_path)).list_samples({}, 0).samples}) == 10
+    assert len({one.patient for one in import_source(tmp_path).list_samples({}, 0).samples}) == 10
 
 
 def test_patient_ids_that_differ_in_case_are_one_patient(tmp_path: Path) -> None:
     write_noise(tmp_path, (f"{k}.png" for k in range(8)))
     lines = [f"{k}.png,{CLASSES[k // 4]},{'pP'[k % 2]}{k // 2}" for k in range(8)]
     (tmp_path / "labels.csv").write_text("\n".join(["file,label,patient", *lines]))
-    assert len({one.patient for one in Images(str(tmp_path)).list_samples({}, 0).samples}) == 4
+    assert len({one.patient for one in import_source(tmp_path).list_samples({}, 0).samples}) == 4
 
 
 def test_site_without_test_images_gets_a_warning(tmp_path: Path) -> None:
@@ -62,4 +69,5 @@ def test_site_without_test_images_gets_a_warning(tmp_path: Path) -> None:
     file.write_text(
         "rounds: 1\ntopology: {use: line, twins: 2}\ndata: {use: images, path: data, split: site}"
     )
+    list(import_data(file, ImportOptions()))
     assert any(note.startswith("E303") for note in build_federation(load_scenario(file)).data_notes)

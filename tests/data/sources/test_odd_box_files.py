@@ -8,14 +8,21 @@ import pytest
 
 from p2pftl.core.errors import DataError
 from p2pftl.data.sources.boxes import CocoBoxes
+from p2pftl.importing.options import ImportOptions
+from p2pftl.importing.recognition import import_folder
 from tests.support.data import layouts
+from tests.support.data.imports import import_source
 
 PICTURES = layouts.make_pictures()
 
 
 def list_boxes(root, **keys):
     """Return the class names and edges of each image's boxes, and the notes."""
-    catalogue = CocoBoxes(str(root), size=64, **keys).list_samples({}, 0)
+    if (root / "coco.json").exists():
+        source = CocoBoxes(str(root), str(root / "coco.json"), size=64, **keys)
+    else:
+        source = import_source(root, size=64, **keys)
+    catalogue = source.list_samples({}, 0)
     boxes = [
         ([catalogue.classes[kind] for kind in sample.kinds], sample.edges)
         for sample in catalogue.samples
@@ -37,8 +44,11 @@ def edit_files(files, pattern, replacement):
 
 
 def assert_two_images_are_faulty(root):
-    with pytest.raises(DataError, match="first of 2 such faults"):
-        list_boxes(root)
+    if (root / "coco.json").exists():
+        with pytest.raises(DataError, match="first of 2 such faults"):
+            list_boxes(root)
+    else:
+        assert [note.count for note in import_folder(root, ImportOptions()).notes] == [2]
     assert len(list_boxes(root, broken="skip")[0]) == len(PICTURES) - 2
 
 
@@ -120,7 +130,7 @@ def test_unreadable_pascal_voc_boxes_make_image_invalid_instead_of_background(tm
     assert_two_images_are_faulty(tmp_path)
 
 
-def test_images_in_two_yolo_split_lists_raise_error_unless_skipped(tmp_path):
+def test_images_in_two_yolo_split_lists_are_left_out_and_counted(tmp_path):
     layouts.darknet(tmp_path, PICTURES)
     edit_files([tmp_path / "train.txt"], r"\Z", "\n2.png\n3.png")
     assert_two_images_are_faulty(tmp_path)

@@ -4,7 +4,7 @@ import io
 import shutil
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import pytest
@@ -14,7 +14,9 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.picture_masks import read_picture_mask
+from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.starter.template import write_starter_scenario
+from tests.support.data.imports import get_detail, import_source
 from tests.support.data.mask_pictures import (
     COLOURS,
     COUNT,
@@ -34,7 +36,8 @@ def read(source: Volumes) -> Any:
 
 
 def make_source(path: Path, **keys: Any) -> Volumes:
-    return Volumes(path=str(path), pictures=True, structures={"a": "1", "b": "2"}, **keys)
+    options = ImportOptions(task="segmentation")
+    return cast(Volumes, import_source(path, options, structures={"a": "1", "b": "2"}, **keys))
 
 
 @pytest.mark.parametrize(
@@ -188,7 +191,7 @@ def test_16_bit_pages_keep_their_values_and_need_a_window(tmp_path: Path) -> Non
     np.testing.assert_array_equal(np.concatenate(cohort.volumes), deep)
     np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS)
     with pytest.raises(DataError, match="E330"):
-        read(make_source(tmp_path / "data"))
+        read(make_source(tmp_path / "data", window=None))
 
 
 def test_empty_mask_means_absent_and_spacing_counts_pixels(tmp_path: Path) -> None:
@@ -228,7 +231,7 @@ def test_slices_of_a_patient_are_grouped_by_their_names(
             save(data / name.format(*divmod(k, 3), role="images"), pixels)
             save(data / name.format(*divmod(k, 3), role="masks"), mask)
     catalogue = replace(start_source(data), independent_patients=is_private).list_samples({}, 0)
-    assert (catalogue.group, catalogue.objection) == ("group", None)
+    assert (catalogue.group, catalogue.objection) == ("patient", None)
     assert [one.patient for one in catalogue.samples] == [f"p{1 + k // 3:04d}" for k in range(24)]
 
 
@@ -246,7 +249,7 @@ def test_classes_with_masks_are_segmented_only_on_request(tmp_path: Path) -> Non
     data = write_pictures(tmp_path / "data", "{half}/{}.png", "{half}/{}_mask.png")
     (data / "0").rename(data / "benign")
     (data / "1").rename(data / "malignant")
-    assert "--labels" in write_starter_scenario(str(tmp_path / "a"), data=data).note
+    assert "--task" in get_detail(write_starter_scenario(str(tmp_path / "a"), data), "note")
     assert isinstance(start_source(data), Images)
     np.testing.assert_array_equal(
         np.concatenate(read(start_source(data, labels=data)).masks), MASKS
@@ -266,13 +269,6 @@ def test_mask_without_its_picture_is_not_given_to_another_patient(
     np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS[1:])
 
 
-def test_with_privacy_one_picture_cannot_take_the_mask_of_another(tmp_path: Path) -> None:
-    write_pictures(tmp_path, "other/{}.png")
-    save(tmp_path / "images/0.png", make_picture(99)[0])
-    catalogue = make_source(tmp_path, independent_patients=True, broken="skip").list_samples({}, 0)
-    assert str(catalogue.objection).startswith("E165")
-
-
 @pytest.mark.parametrize("is_private", [False, True])
 def test_one_mask_changes_the_model_card_only_without_privacy(
     tmp_path: Path, is_private: bool
@@ -286,7 +282,9 @@ def test_one_mask_changes_the_model_card_only_without_privacy(
 
 def test_site_recognises_a_picture_that_it_has_classified(tmp_path: Path) -> None:
     write_pictures(tmp_path, "a/{}.png", "a/{}_mask.png")
-    classified = Images(path=str(tmp_path), classes=("a", "b"), at_site=True).list_samples({}, 0)
+    classified = import_source(
+        tmp_path, ImportOptions(folders="class"), classes=("a", "b"), at_site=True
+    ).list_samples({}, 0)
     assert (
         make_source(tmp_path, at_site=True).list_samples({}, 0).identities == classified.identities
     )

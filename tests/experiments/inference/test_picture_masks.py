@@ -9,6 +9,7 @@ from PIL import Image
 import p2pftl
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.validation.labelled_data import list_labelled_data
+from tests.support.data.imports import import_source
 from tests.support.data.mask_pictures import COUNT, make_picture, write_pictures
 from tests.support.runs import run_locally, write_scenario
 
@@ -18,6 +19,7 @@ def test_pictures_and_arrays_get_the_same_masks_with_the_training_labels(tmp_pat
     values = np.array([0, 9, 200], np.uint8)
     data = write_pictures(tmp_path / "data", encode=values.take)
     source = {"use": "volumes", "pictures": True, "path": str(data), "spacing": [1, 2, 2]}
+    source["manifest"] = import_source(data).manifest
     scenario = {
         "rounds": 4,
         "topology": {"use": "complete", "twins": 2},

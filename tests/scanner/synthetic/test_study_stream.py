@@ -443,9 +443,9 @@ def test_study_archive_writes_before_after_preview_for_each_scanner_change(
     ]
     for path in tmp_path.iterdir():
         image = np.asarray(Image.open(path)).astype(int)
-        assert image.shape == (SIDE + 28, 3 * SIDE)
+        assert image.shape == (SIDE + 30, 3 * SIDE)
         assert path.stat().st_size < 20_000
-        before, after, change = np.split(image[28:], 3, 1)
+        before, after, change = np.split(image[30:], 3, 1)
         if "step" in path.name:
             assert np.median(after - before) == pytest.approx(30 / 1500 * 255, abs=1.5)
             assert np.median(change) > 140

@@ -17,6 +17,7 @@ from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.segmentation.policy import Segmentation
 from tests.support import hub
+from tests.support.data.imports import import_source
 from tests.support.data.mask_pictures import write_pictures
 from tests.support.experiments.task_cases import VOLUMES
 from tests.support.runs import CliResult, keep_fast, run_locally, write_scenario
@@ -26,7 +27,8 @@ MODEL = "run/models/ct-01.safetensors"
 
 def run_with_encoder(folder: Path, **changes: Any) -> CliResult:
     hub.save_timm_model(folder / "encoder")
-    data = {"use": "volumes", "pictures": True, "path": str(write_pictures(folder / "data"))}
+    source = import_source(write_pictures(folder / "data"))
+    data = {"use": "volumes", "pictures": True, "path": source.path, "manifest": source.manifest}
     scenario = {
         "seed": 1,
         "rounds": 1,
