@@ -167,6 +167,8 @@ def import_files(
     for update in import_data(file, options):
         print_text(f"added {format_count(len(update.added), 'case')} to {update.case_file}")
         _print_details(describe_update(update.data, update.added))
+        if update.changed_rows:
+            print_text(f"changed {format_count(update.changed_rows, 'row')} of {update.case_file}")
         if update.changed_keys:
             print_text(f"changed {join_names(update.changed_keys)} in {file}")
     return 0

@@ -6,7 +6,7 @@ import csv
 import io
 import json
 import os
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -15,6 +15,7 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.data.archives import find_archive
 from p2pftl.data.coco_file import read_coco_file
 from p2pftl.data.columns import read_cell
 from p2pftl.data.import_record import get_record_path, is_imported, read_import_record
@@ -36,7 +37,7 @@ def name_case_file(data: ImportedData, stem: Path) -> Path:
     path = stem.with_name(stem.name + (".coco.json" if data.boxes else ".csv"))
     if data.rows and os.path.lexists(path) and not is_imported(path):
         problem = "the importer would overwrite this file, which it has not written"
-        fix = "give the scenario another name"
+        fix = f"give the scenario another name, or restore {get_record_path(path).name}"
         raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(path), fix=fix)
     return path
 
@@ -58,11 +59,17 @@ def write_cases(data: ImportedData, path: Path, options: ImportOptions) -> None:
         _write_record(data, path, options, data.rows)
 
 
-def add_new_cases(data: ImportedData, path: Path, options: ImportOptions) -> list[Row]:
-    """Add the cases that were not imported before, and return their rows.
+def add_new_cases(
+    data: ImportedData, path: Path, options: ImportOptions, earlier: Sequence[Row] = ()
+) -> tuple[list[Row], int]:
+    """Add the cases that were not imported before. Return their rows, and count the changed rows.
 
     The user's edits stay. A deleted row does not come back, and a value that the user has replaced
     in all rows, such as the name of a class, is replaced in the new rows too.
+
+    Args:
+        earlier: the rows that the previous options give, if `options` differ from those. A cell
+            that the user has not edited follows the new options.
 
     Raises:
         DataError: E333 or E334 if the file is damaged
@@ -72,11 +79,12 @@ def add_new_cases(data: ImportedData, path: Path, options: ImportOptions) -> lis
     key = data.id_column
     label = data.label_column
     document: dict[str, Any] = {}
-    present: list[Row]
+    present: list[dict[str, Any]]
     if data.boxes:
         read_coco_file(path, str(path), lambda image: image)  # raises if it is damaged
         document = read_json(path, str(path), codes.INVALID_LABEL)
         present = [{**entry, key: entry["file_name"]} for entry in document["images"]]
+        data = _repeat_category_names(data, document)
     else:
         table = read_table(str(path))
         table.require_columns([key], key)
@@ -85,18 +93,28 @@ def add_new_cases(data: ImportedData, path: Path, options: ImportOptions) -> lis
         ]
     ignored = {*record["ignored"]}
     rows = [*data.rows, *(row for row in data.spare_rows if row[key] not in ignored)]
+    rows = [row for row in rows if _is_present(data, row)]  # the others are added when they arrive
     by_key = {row[key]: row for row in rows}
     known = {*record["imported"], *(row[key] for row in present)}
-    added = _repeat_edits([row for row in rows if row[key] not in known], present, by_key, key)
-    # A row that had no label or mask gets the one that has arrived since.
+    new = [row for row in rows if row[key] not in known]
+    # A row that had no label or mask is completed. Any other row changes only with the options.
     waiting = by_key.keys() - record["imported"]
-    for k, row in enumerate(present):
-        if label and not row.get(label) and row[key] in waiting and by_key[row[key]][label]:
-            (own,) = _repeat_edits([by_key[row[key]]], present, by_key, key)
-            present[k] = {**row, **{c: own[c] for c in (label, "mask_names") if c in own}}
+    settled = {name: row for name, row in by_key.items() if name not in waiting}
+    labelled = [by_key[r[key]] for r in present if r[key] in waiting and by_key[r[key]].get(label)]
+    targets = {row[key]: row for row in _repeat_edits(labelled, present, settled, key)}
+    bases: dict[str, Row] = {name: {} for name in targets}
+    bases |= {row[key]: row for row in earlier if row[key] in settled}
+    changed = 0
+    for row, written in zip(present, document.get("images", present), strict=True):
+        if row[key] in bases:
+            changes = _merge_cells(bases[row[key]], row, targets.get(row[key], by_key[row[key]]))
+            row.update(changes)
+            written.update(changes)
+            changed += bool(changes)
+    added = _repeat_edits(new, present, settled, key)
     _write_rows(data, path, added if data.boxes else [*present, *added], document)
     _write_record(data, path, options, rows, record["imported"])
-    return added
+    return added, changed
 
 
 def read_recorded_options(path: Path) -> tuple[Path, ImportOptions]:
@@ -128,17 +146,61 @@ def write_text(path: Path, text: str, mode: int = 0o666) -> None:
         raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(path), fix=fix) from None
 
 
+def _is_present(data: ImportedData, row: Row) -> bool:
+    """Return whether a row names no file, or one that the folder has."""
+    path = data.path / row.get("file", "")
+    return bool(find_archive(path)) or os.path.lexists(path)
+
+
+def _merge_cells(base: Row, present: Row, new: Row) -> Row:
+    """Return the cells that differ between `base` and `new`, unless `present` has an edit."""
+    return {
+        column: new.get(column, "")
+        for column in {**base, **new}
+        if present.get(column, "") == base.get(column, "") != new.get(column, "")
+    }
+
+
+def _repeat_category_names(data: ImportedData, document: dict[str, Any]) -> ImportedData:
+    """Rename each category whose boxes have another name in the user's COCO `document`."""
+    names = {entry["id"]: entry["name"] for entry in document["categories"]}
+    files = {entry["id"]: entry["file_name"] for entry in document["images"]}
+    written = {
+        (files.get(box["image_id"]), round(box["bbox"][0]), round(box["bbox"][1])): names.get(
+            box["category_id"]
+        )
+        for box in document["annotations"]
+    }
+    votes = Counter(
+        (box.category, written.get((file, round(box.edges[0]), round(box.edges[1]))))
+        for file, image in data.boxes.items()
+        for box in image.boxes
+    )
+    kept = {*names.values()}
+    renamed = {old: new for (old, new), _ in votes.most_common()[::-1] if new and old not in kept}
+    boxes = {
+        file: replace(
+            image,
+            boxes=tuple(
+                b._replace(category=renamed.get(b.category, b.category)) for b in image.boxes
+            ),
+        )
+        for file, image in data.boxes.items()
+    }
+    return replace(data, boxes=boxes, categories=[renamed.get(c, c) for c in data.categories])
+
+
 def _repeat_edits(
     rows: Sequence[Row], present: Sequence[Row], imported: dict[str, Row], key: str
 ) -> list[Row]:
     """Return new rows with the replacements that the user has made in all `present` rows."""
     replacements = defaultdict(set)
-    splits = {}
+    places = {}
     for row in present:
         for column in ("label", *ORIGIN_COLUMNS):
             if row[key] in imported and (row.get(column) or column != "label"):
                 replacements[column, imported[row[key]].get(column, "")].add(row.get(column, ""))
-        splits[row.get("patient")] = row.get("split", "")
+        places[row.get("patient")] = {column: row.get(column, "") for column in ("site", "split")}
     # A column that the user has emptied stays empty, because it must be filled in all rows or none.
     emptied = {c: "" for c in ORIGIN_COLUMNS if present and not any(row.get(c) for row in present)}
     edited: list[Row] = []
@@ -147,8 +209,8 @@ def _repeat_edits(
         for column, cell in row.items():
             if cell and len(replacements[column, cell]) == 1:
                 (cells[column],) = replacements[column, cell]
-        if cells.get("patient"):
-            cells["split"] = splits.get(cells["patient"], cells.get("split", ""))
+        if cells.get("patient") and (place := places.get(cells["patient"])):
+            cells |= {"site": cells.get("site") or place["site"], "split": place["split"]}
         edited.append(cells)
     return edited
 

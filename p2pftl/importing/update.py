@@ -6,6 +6,7 @@ import json
 import os
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from typing import Any
 import yaml
 
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.import_record import is_imported
 from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.importing.case_files import (
@@ -48,12 +49,14 @@ class Update:
     Attributes:
         added: the rows that `case_file` has gained
         changed_keys: the keys that were set or removed in the YAML file
+        changed_rows: the number of rows that were completed, or changed by an option
     """
 
     data: ImportedData
     case_file: Path
     added: list[Row]
     changed_keys: list[str]
+    changed_rows: int = 0
 
 
 def import_data(file: Path, options: ImportOptions) -> Iterator[Update]:
@@ -111,10 +114,7 @@ def _import_section(
     root = paths.get("path") or (labels or file).parent
     stated = {key: value for key, value in vars(given).items() if value}
     if labels and is_imported(labels):
-        recorded_root, options = read_recorded_options(labels)
-        options = replace(options, **stated)
-        data = import_folder(paths.get("path", recorded_root), options)
-        return Update(data, labels, add_new_cases(data, labels, options), [])
+        return _extend_table(labels, paths.get("path"), stated)
     options = replace(_read_options(section, labels), **stated)
     data = import_folder(root, options)
     case_file = name_case_file(data, file.with_name("-".join([file.stem, *key_path[1:][-1:]])))
@@ -133,12 +133,31 @@ def _import_section(
     for key, value in changes.items():
         text = _set_key(text, key_path, key, value)
     if is_imported(case_file):  # an earlier import, whose edits must not be lost
-        added = add_new_cases(data, case_file, options)
+        added, _ = add_new_cases(data, case_file, options)
     else:
         write_cases(data, case_file, options)
         added = [*data.rows]
     write_text(file.resolve(), text, file.stat().st_mode & 0o777)
     return Update(data, case_file, added, [*changes])
+
+
+def _extend_table(table: Path, root: Path | None, stated: dict[str, Any]) -> Update:
+    """Add the new files to an imported table, and apply the `stated` options to all its rows."""
+    recorded_root, recorded = read_recorded_options(table)
+    options = replace(recorded, **stated)
+    if "patient_column" in stated:
+        options = replace(options, patient_pattern=stated.get("patient_pattern"))
+    data = import_folder(root or recorded_root, options)
+    earlier = data
+    if options != recorded:
+        with suppress(DataError):  # the options may answer a question about the new files
+            earlier = import_folder(data.path, recorded)
+    if data.use != recorded.source or data.keys.get("targets") != earlier.keys.get("targets"):
+        problem = "the data now have another kind of labels than this table"
+        fix = "give the table's task by --task, or start another scenario by `p2pftl new`"
+        raise UsageError(codes.INVALID_OPTIONS, problem, where=str(table), fix=fix)
+    added, changed = add_new_cases(data, table, options, () if earlier is data else earlier.rows)
+    return Update(data, table, added, [], changed)
 
 
 def _read_options(section: _Section, labels: Path | None) -> ImportOptions:

@@ -82,6 +82,83 @@ def test_import_keeps_edits_and_applies_renamings_to_new_rows():
     assert [*added.values()] == ["well/p4_7.png", "healthy", "p2", "", "test", ""]
 
 
+def test_masks_that_arrive_in_the_folders_of_patients_are_never_cases():
+    write("{c}/patient{p}/{z}.png")
+    invoke("new", "s", "--data", "data")
+    write("{c}/patient{p}/{z}_mask.png", content=MASK)
+    assert len(list_samples().samples) == 24
+    assert "added 0 cases" in invoke("import", "s.yaml")
+    assert len(list_samples().samples) == 24
+
+
+def write_own_table(patients):
+    lines = [
+        f"p{p}_{z}.png,{('well', 'ill')[p % 2]},{'xy'[p // 2 % 2]},f{p // 2}"
+        for p in patients
+        for z in range(2)
+    ]
+    Path("data/cases.csv").write_text("\n".join(["file,diagnosis,method,family", *lines]))
+
+
+def test_options_of_a_later_import_change_all_cells_that_were_not_edited():
+    write("p{p}_{z}.png")
+    write_own_table(range(12))
+    invoke("new", "s", "--data", "data")
+    rows = read_rows("s.csv")
+    rows[0]["patient"] = "mine"
+    write_rows("s.csv", rows)
+    output = invoke("import", "s.yaml", "--label-column", "method", "--patient-column", "family")
+    rows = read_rows("s.csv")
+    assert "changed 24 rows" in output
+    assert {row["label"] for row in rows} == {"x", "y"}
+    assert {row["patient"] for row in rows} == {"mine", *(f"f{k}" for k in range(6))}
+
+
+def test_later_import_for_another_task_is_refused():
+    write("{c}/p{p}_{z}.png")
+    write("{c}/p{p}_{z}_mask.png", content=MASK)
+    invoke("new", "s", "--data", "data")
+    before = Path("s.csv").read_text()
+    assert CliRunner().invoke(app, ["import", "s.yaml", "--task", "segmentation"]).exit_code == 2
+    assert Path("s.csv").read_text() == before
+
+
+def test_line_that_arrives_after_its_file_fills_all_empty_cells():
+    write("p{p}_{z}.png")
+    write_own_table(range(12))
+    invoke("new", "s", "--data", "data", "--patient-column", "family")
+    write("p{p}_{z}.png", [12])
+    invoke("import", "s.yaml")
+    write_own_table(range(14))  # the files of the last patient have not arrived
+    invoke("import", "s.yaml")
+    rows = read_rows("s.csv")
+    assert [(row["label"], row["patient"]) for row in rows[24:]] == [("well", "f6")] * 2
+    write("p{p}_{z}.png", [13])
+    assert "added 2 cases" in invoke("import", "s.yaml")
+
+
+def test_new_file_of_a_known_patient_gets_the_site_that_the_user_has_entered():
+    write("{c}/p{p}_{z}.png")
+    invoke("new", "s", "--data", "data")
+    write_rows("s.csv", [row | {"site": "at " + row["patient"]} for row in read_rows("s.csv")])
+    write_file(Path("data/well/p4_7.png"), make_noise(99))
+    invoke("import", "s.yaml")
+    assert read_rows("s.csv")[-1]["site"] == "at p4"
+
+
+def test_new_boxes_get_the_category_that_the_user_has_renamed():
+    write("p{p}_{z}.png")
+    write("p{p}_{z}.txt", content="0 .5 .5 .4 .4")
+    invoke("new", "s", "--data", "data")
+    document = json.loads(Path("s.coco.json").read_text())
+    document["categories"][0]["name"] = "nodule"
+    Path("s.coco.json").write_text(json.dumps(document))
+    write("p{p}_{z}.png", [12])
+    write("p{p}_{z}.txt", [12], "0 .3 .3 .2 .2")
+    invoke("import", "s.yaml")
+    assert json.loads(Path("s.coco.json").read_text())["categories"] == document["categories"]
+
+
 def test_import_keeps_edited_boxes():
     write("p{p}_{z}.png")
     write("p{p}_{z}.txt", content="0 .5 .5 .4 .4")
@@ -124,7 +201,7 @@ def test_mask_that_arrives_later_completes_its_row():
     [
         "data: {use: images, group_pattern: 'x(\\d+)_', path: data, size: 16}  # mine",
         "data: {use: images, path: data, size: 16, group_pattern: 'x(\\d+)_'}  # mine",
-        "data:\n  use: images  # mine\n  path: data\n  group_pattern: 'x(\\d+)_'  # old\n  size: 16",
+        "data:\n  use: images  # mine\n  path: data\n  group_pattern: 'x(\\d+)_'  # a\n  size: 16",
     ],
 )
 def test_older_scenario_names_the_import_which_keeps_its_pattern_and_comments(data):
