@@ -117,7 +117,7 @@ class Table:
                 raise make_import_error(problem, f"{self.name}:1", other)
 
 
-def read_table(name: str, *, allow_ragged: bool = False) -> Table:
+def read_table(name: str, *, allow_ragged: bool = False, has_header: bool = True) -> Table:
     """Read a table whose cells are separated by commas, semicolons, tabs or vertical bars.
 
     The encoding can be UTF-8, or UTF-16 with a byte order mark. Otherwise Windows-1252 is assumed.
@@ -125,6 +125,7 @@ def read_table(name: str, *, allow_ragged: bool = False) -> Table:
     Args:
         allow_ragged: whether a few lines with too few or too many cells are set aside instead of
             refused. Report them with `Table.record_line_count_and_errors`.
+        has_header: whether the first line names the columns. Otherwise they are called 1, 2, ...
 
     Raises:
         DataError: E301, E307, E308 or E334
@@ -132,6 +133,8 @@ def read_table(name: str, *, allow_ragged: bool = False) -> Table:
     text, warnings = _decode_text(_read_bytes(name), name)
     text, header, delimiter = _find_header(text)
     lines, line_break = _split_cells(text, delimiter, name)
+    if lines and not has_header:
+        lines.insert(0, (0, [str(k + 1) for k in range(len(lines[0][1]))]))
     names = [cell.lower() for cell in lines.pop(0)[1]] if lines else []
     if _has_row_names(header, len(names), [cells for _, cells in lines]):
         names.insert(0, "")

@@ -182,7 +182,7 @@ def _apply_pattern(data: ImportedData, pattern: str) -> ImportedData:
         data,
         rows=[{**row, "patient": ""} for row in data.rows],
         stated={column: text for column, text in data.stated.items() if column != "patient"},
-        patient_origin="from --patient-pattern",
+        patient_origin="from a pattern in their paths",
         patient_pattern=pattern,
     )
     column = "original" if COPIES in expression.groupindex else "patient"

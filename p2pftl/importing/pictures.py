@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,19 +15,21 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.image_file import PictureDecoder
-from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
+from p2pftl.importing.imported_data import ImportedData, Row, sample_evenly
 from p2pftl.importing.layouts.boxes import import_boxes
 from p2pftl.importing.layouts.class_folders import ClassFolders, guess_class_folders
 from p2pftl.importing.layouts.image_folder import MASK, ImageFolder
-from p2pftl.importing.layouts.label_tables import TableReader
+from p2pftl.importing.layouts.label_tables import MatchedTable, TableReader
 from p2pftl.importing.layouts.labels import (
     import_label_tables,
     import_other_labels,
     list_label_tables,
 )
+from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.picture_masks import add_picture_structures, pair_pictures
 
 SAMPLED_IMAGES = 8  # images that are decoded
+_BOX_EDGE = re.compile(r"[xy]_?(min|max|1|2)|left|top|right|bottom")
 
 
 def import_pictures(reader: TableReader) -> ImportedData:
@@ -76,10 +78,11 @@ def _import_boxes_or_classes(reader: TableReader) -> ImportedData:
     if not data:
         by_folder = _find_class_folders(reader)
         if tables:
+            _check_has_no_boxes(tables, options)
             data = import_label_tables(reader, "images", tables, by_folder)
         else:
             data = import_other_labels(reader, "images", by_folder)
-        data = replace(data, rows=[*_drop_masks(data.rows, folder)])
+        data = replace(data, rows=_drop_masks(data.rows, folder))
     return _measure_pictures(replace(data, left_out={**folder.left_out, **data.left_out}), folder)
 
 
@@ -112,23 +115,19 @@ def _check_has_no_classes(rows: Sequence[Row], root: Path) -> None:
         )
 
 
-def _drop_masks(rows: Sequence[Row], folder: ImageFolder) -> Iterator[Row]:
-    """Yield the rows without masks. A folder that holds masks gives a row for each image."""
-    masks = {file for file, reason in folder.left_out.items() if reason == MASK}
-    if all(folder.root / row["file"] in masks for row in rows):  # the table means these files
-        masks.clear()
-    with_masks = {parent for mask in masks for parent in mask.parents}
-    images = defaultdict(list)
-    for image in folder.images:
-        for parent in with_masks.intersection(image.parents):
-            images[parent].append(format_cell(folder.root, image))
-    for row in rows:
-        path = folder.root / row["file"]
-        if path in with_masks:
-            shared = {"study": row["file"], **row, "patient": row.get("patient") or row["file"]}
-            yield from (shared | {"file": cell} for cell in images[path])
-        elif path not in masks:  # a script that lists every file of a folder also lists the masks
-            yield row
+def _check_has_no_boxes(tables: Sequence[MatchedTable], options: ImportOptions) -> None:
+    """Raise E335 if the labels of a table belong to boxes, unless the user asks for classes."""
+    for one in tables:
+        edges = [*filter(_BOX_EDGE.fullmatch, one.table.columns)]
+        if len(edges) >= 4 and options.allows("detection"):
+            problem = "the table has boxes, which are only read from COCO, Pascal VOC or YOLO files"
+            fix = "export the boxes in one of these formats, or add --task classification"
+            raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=one.table.name, fix=fix)
+
+
+def _drop_masks(rows: Sequence[Row], folder: ImageFolder) -> Sequence[Row]:
+    """Drop the masks that a script has listed, unless the table has no other files."""
+    return [row for row in rows if folder.left_out.get(folder.root / row["file"]) != MASK] or rows
 
 
 def _measure_pictures(data: ImportedData, folder: ImageFolder) -> ImportedData:

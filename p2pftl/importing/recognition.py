@@ -7,7 +7,8 @@ subfolder, because it could identify a patient.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,13 +22,13 @@ from p2pftl.data.findings import SkipReason, summarize_skip_reasons
 from p2pftl.data.import_record import list_unlisted_files
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.npz_file import is_npz
-from p2pftl.data.path_names import is_image
+from p2pftl.data.path_names import SPLIT_WORD, find_matching_word, is_image, split_words
 from p2pftl.data.tables import Table
 from p2pftl.data.volumes.cases import NNUNET_FILE, is_nnunet_folder
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.formats import is_volume_file
 from p2pftl.importing.arrays import import_archive
-from p2pftl.importing.imported_data import ImportedData, sample_evenly
+from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
 from p2pftl.importing.layouts.image_folder import ImageFolder, list_image_folder
 from p2pftl.importing.layouts.label_tables import TableReader, read_tables
 from p2pftl.importing.options import ImportOptions
@@ -72,8 +73,11 @@ def import_folder(folder: Path, options: ImportOptions) -> ImportedData:
     if data.rows and data.id_column == "file":
         cases = ImageFolder(root, files, {}).select_images(root / row["file"] for row in data.rows)
         data = add_origins(data, TableReader(cases, tables, options, data.is_dicom))
+    if data.use in ("images", "labelled_volumes"):
+        data = replace(data, rows=[*_list_files_of_folders(data, files)])
     _check_options_are_used(data, tables, options)
     unused = [Path(table.name) for table in tables if Path(table.name) not in data.tables]
+    unused += [file for file in files if _is_unreadable_table(file, data)]
     return _count_unused_files(replace(data, unused_tables=unused), files)
 
 
@@ -100,6 +104,29 @@ def _import_labels(
         folder = list_image_folder(root, files, options.classes)
         return import_pictures(TableReader(folder, tables, options))
     return import_scans(root, files, kinds[kind], tables, options)
+
+
+def _list_files_of_folders(data: ImportedData, files: Sequence[Path]) -> Iterator[Row]:
+    """Yield the rows, but in the place of a folder a row for each of its pictures or CT files.
+
+    A run would read all that the folder holds, including masks that are put there later.
+    """
+    has_pictures = data.use == "images"
+    contents = defaultdict(list)
+    for file in files:
+        is_ct = is_volume_file(file) and "ct" in split_words(file.name)
+        if (is_image(file) if has_pictures else is_ct) and file not in data.left_out:
+            for folder in file.parents:
+                contents[folder].append(file)
+    for row in data.rows:
+        own = contents.get(data.path / row["file"]) if row["file"] else None
+        if own is None:
+            yield row
+            continue
+        shared = {**row, "patient": row.get("patient") or row["file"]}
+        if has_pictures:
+            shared["study"] = row.get("study") or row["file"]
+        yield from (shared | {"file": format_cell(data.path, file)} for file in own)
 
 
 def _check_is_downloaded(files: Sequence[Path], where: str) -> None:
@@ -165,7 +192,8 @@ def _check_options_are_used(
     if options.task in sources and data.use not in sources[options.task]:
         labels = "masks" if options.task == "segmentation" else "boxes"
         fix = "docs/how-to/folders.md shows the layouts, and how to write a table of the cases"
-        raise DataError(codes.INVALID_LABEL, f"found no {labels} in the data", where=where, fix=fix)
+        problem = f"found no {labels} that could be paired with the images"
+        raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
     used = [name for table in tables if Path(table.name) in data.tables for name in table.columns]
     for name in {*options.columns.values()}.difference(used):
         problem = f"no table that describes the cases has a column {name}"
@@ -175,6 +203,13 @@ def _check_options_are_used(
         problem = "the cases have no paths in which to search for patients"
         fix = "remove the option"
         raise DataError(codes.PATIENT_IDENTITY, problem, where="--patient-pattern", fix=fix)
+
+
+def _is_unreadable_table(file: Path, data: ImportedData) -> bool:
+    """Return whether a file is a spreadsheet, or a list such as test.txt that no row reflects."""
+    if file.suffix.lower() == ".txt" and find_matching_word(file.stem, SPLIT_WORD):
+        return not (data.boxes or any(row.get("split") for row in data.rows))
+    return file.suffix.lower() in (".xlsx", ".xls", ".ods")
 
 
 def _count_unused_files(data: ImportedData, files: Sequence[Path]) -> ImportedData:

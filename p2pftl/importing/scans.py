@@ -17,6 +17,7 @@ from p2pftl.data.dicom.box_table import has_box_columns
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patients
 from p2pftl.data.dicom.voc_files import read_voc_slice_annotations
+from p2pftl.data.findings import DataWarning
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.path_names import MASK_WORD, find_matching_word
 from p2pftl.data.tables import Table
@@ -40,6 +41,10 @@ from p2pftl.importing.volume_masks import (
 )
 
 SAMPLED_FILES = 200  # DICOM headers that are read
+_FEW_MASKS = DataWarning(
+    codes.INVALID_LABEL,
+    "some volumes also have masks; to segment them instead, add --task segmentation",
+)
 _VOC_NAME = re.compile(r"(?i)\d+(\.\d+)+(_\d+)?\.xml")
 
 
@@ -75,17 +80,25 @@ def import_scans(
         data = _import_boxes(root, files, scans, box_tables, options)
     if not (labelled or data) and options.allows("segmentation"):
         data = (import_dicom_masks if is_dicom else import_volume_pairs)(root, scans, options)
-    if data:
-        return replace(data, is_dicom=is_dicom)
-    use = "dicom" if is_dicom else "labelled_volumes"
     by_folder = _find_class_folders(reader, headers)
+    has_few_masks = data and 2 * sum(bool(row["mask"]) for row in data.rows) < len(data.rows)
+    if data and (options.task or options.labels or not (has_few_masks and by_folder)):
+        return replace(data, is_dicom=is_dicom)
+    notes = [_FEW_MASKS] if data else []
+    use = "dicom" if is_dicom else "labelled_volumes"
     if labelled:
         data = import_label_tables(reader, use, labelled, by_folder)
     else:
         data = import_other_labels(reader, use, by_folder)
     window = {} if is_dicom or not _holds_offset_values(scans) else {"window": [750, 1500]}
     left_out = reader.folder.left_out
-    return replace(data, keys={**data.keys, **window}, is_dicom=is_dicom, left_out=left_out)
+    return replace(
+        data,
+        keys={**data.keys, **window},
+        is_dicom=is_dicom,
+        left_out=left_out,
+        notes=[*data.notes, *notes],
+    )
 
 
 def _holds_offset_values(volumes: Sequence[Path]) -> bool:

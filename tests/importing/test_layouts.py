@@ -120,7 +120,12 @@ def test_scenario_that_names_only_a_messy_folder_is_refused_until_it_is_imported
     def describe(source):
         catalogue = source.list_samples({}, 0)
         return sorted(
-            (identity.images, one.label, one.split, np.round(getattr(one, "edges", ()), 2).tolist())
+            (
+                identity.images,
+                one.label,
+                one.split or "train",
+                np.round(getattr(one, "edges", ()), 2).tolist(),
+            )
             for one, identity in catalogue.map_identities().items()
         )
 

@@ -26,6 +26,7 @@ def pair(*templates, folder=None):
         ("studies/CT-{half}/study_{}.nii.gz", "masks/study_{}_mask.nii.gz"),
         ("volume_pt{half}/volume-{}.nii", "segmentations/segmentation-{}.nii"),
         ("Patient_{0}/Patient_{0}.nii.gz", "Patient_{}/GT.nii.gz"),
+        ("COVID-19-CT-Seg_20cases/case_{}.nii.gz", "Lung_Mask/case_{}.nii.gz"),
         ("c{}/img.nrrd", "c{}/structures/Chiasm.nrrd"),
     ],
 )

@@ -6,11 +6,12 @@ their names, see `columns`.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
@@ -30,6 +31,7 @@ from p2pftl.importing.options import ImportOptions
 
 SAMPLED_LINES = 200
 STANDARD_NAMES = ("labels", "manifest")
+_FILE_NAME = re.compile(r"\D\d|\d\D|[./]")  # a column such as 0 or image is taken for a header
 
 
 @dataclass(frozen=True, repr=False)
@@ -76,14 +78,27 @@ def read_tables(files: Sequence[Path], given: Path | None) -> list[Table]:
         DataError: E301, E307, E308 or E334 if that table, labels.csv or manifest.csv is unreadable
     """
     paths = [one for one in list_tables(files) if not given or one.resolve() != given.resolve()]
+    names = {name.lower() for file in files for name in (file.name, file.stem, file.parent.name)}
     tables = []
     for path in filter(None, (given, *paths)):
         try:
-            tables.append(read_table(str(path), allow_ragged=True))
+            table = read_table(str(path), allow_ragged=True)
+            if _lacks_header(table, names):
+                table = read_table(str(path), allow_ragged=True, has_header=False)
+            tables.append(table)
         except DataError:  # any other CSV file may lie in the folder
             if path == given or (not given and path.stem.lower() in STANDARD_NAMES):
                 raise
     return tables
+
+
+def _lacks_header(table: Table, names: Collection[str]) -> bool:
+    """Return whether the first two lines of a column both end in one of the files' `names`."""
+    return any(
+        all(PureWindowsPath(cell).name.lower() in names for cell in (column, cells[column]))
+        for _, cells in table.lines[:1]
+        for column in filter(_FILE_NAME.search, table.columns)
+    )
 
 
 @dataclass(frozen=True, repr=False)
@@ -211,7 +226,7 @@ class TableReader:
             return None
         sources = {"file": file, "mask": given.get("mask") or self._find_mask_column(table, file)}
         # A column has one meaning, except that it can name both the patient and the file.
-        taken = {*sources.values(), *given.values()}
+        taken = {*sources.values(), *given.values(), *map(str.lower, self.options.label_columns)}
         for standard in ("patient", "site", "scanner", "split", "label"):
             free = [name for name in table.columns if standard == "patient" or name not in taken]
             if standard == "patient" and id_field == "patient":

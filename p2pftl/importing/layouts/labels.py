@@ -12,12 +12,15 @@ from p2pftl.data.cells import parse_numbers, parse_value
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.import_record import list_unlisted_files
 from p2pftl.data.path_names import list_folders_along_path
+from p2pftl.data.sources.table_patients import ids_restart_at_sites
 from p2pftl.importing.columns import list_cells, make_column_question
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell
 from p2pftl.importing.layouts.class_folders import MAX_CLASSES, ClassFolders
 from p2pftl.importing.layouts.image_folder import ImageFolder
 from p2pftl.importing.layouts.label_tables import MatchedTable, TableReader
 from p2pftl.importing.options import ImportOptions
+
+_LIST_SEPARATOR = "|"
 
 
 def list_label_tables(reader: TableReader) -> list[MatchedTable]:
@@ -43,8 +46,13 @@ def import_label_tables(
     options = reader.options
     data = reader.import_tables(use, tables)
     if options.has_targets:
-        return replace(data, keys={"targets": _list_targets(tables[0], options)})
+        return _set_targets(data, _list_targets(tables[0], options))
     labels = {row["label"] for row in data.rows} - {""}
+    if not options.task and any(_LIST_SEPARATOR in label for label in labels):
+        problem = f"some labels contain {_LIST_SEPARATOR}: are these lists of findings?"
+        fix = f"answer by `p2pftl new --label-column '{tables[0].sources['label']}'` with --task"
+        fix += " multilabel or classification"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=tables[0].table.name, fix=fix)
     are_numbers = len(parse_numbers(labels)) == len(labels)
     if are_numbers and len(labels) > MAX_CLASSES and not options.task:
         raise _make_regression_question(tables[0], len(labels))
@@ -89,9 +97,12 @@ def import_other_labels(
     options = reader.options
     folder = reader.folder
     tables = [one for one in reader.candidates if one.other_columns and "mask" not in one.sources]
+    if options.folders and not by_folder:
+        problem = f"no images lie in {options.folders} folders"
+        raise DataError(codes.INVALID_LABEL, problem, where=str(folder.root), fix="check --folders")
     if options.has_targets or options.label_columns or (options.labels and not tables):
         problem = "found no table with such labels for the images"
-        fix = "check the names of the table and its columns; --file-column names that of the files"
+        fix = "name the columns by --label-column and --file-column, or check their names"
         raise DataError(codes.INVALID_LABEL, problem, where=str(folder.root), fix=fix)
     if by_folder and not by_folder.question and not options.table:
         for one in tables:
@@ -100,7 +111,7 @@ def import_other_labels(
                     f"the column {one.other_columns[0]} and the folders give different classes"
                 )
                 raise _make_table_question(problem, reader)
-        return _import_class_folders(use, by_folder, folder)
+        return _import_class_folders(use, by_folder, reader)
     if tables:
         return import_label_tables(reader, use, [*map(_use_remaining_column, tables)], None)
     if by_folder:
@@ -112,7 +123,26 @@ def import_other_labels(
     # A DICOM series has one label, unless the user lists its files.
     places = {image.parent if reader.is_dicom else image: None for image in folder.images}
     rows = [{"file": format_cell(folder.root, place), "label": ""} for place in places]
+    if not rows:
+        problem = "all images are named like masks"
+        fix = "rename the images' folder, or pair them in a table with the columns file,mask"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(folder.root), fix=fix)
     return ImportedData(use, folder.root, "without labels", rows)
+
+
+def _set_targets(data: ImportedData, targets: list[str]) -> ImportedData:
+    """Declare the targets. A column of lists such as "Mass|Effusion" gives one for each finding."""
+    column = targets[0].lower()
+    lists = [{*map(str.strip, row[column].split(_LIST_SEPARATOR))} - {""} for row in data.rows]
+    if targets[1:] or max(map(len, lists)) < 2:
+        return replace(data, keys={"targets": targets})
+    findings = sorted(set[str]().union(*lists))
+    rows = [
+        {name: cell for name, cell in row.items() if name != column}
+        | {finding.lower(): str(int(finding in own)) if own else "" for finding in findings}
+        for row, own in zip(data.rows, lists, strict=True)
+    ]
+    return replace(data, rows=rows, keys={"targets": findings})
 
 
 def _list_targets(matched: MatchedTable, options: ImportOptions) -> list[str]:
@@ -132,7 +162,7 @@ def _list_targets(matched: MatchedTable, options: ImportOptions) -> list[str]:
     }
     if options.task == "multilabel":
         return [name for name, own in values.items() if own == {0, 1}]
-    names = [name for name, own in values.items() if {*map(type, own)} == {float}]
+    names = [name for name, own in values.items() if {*map(type, own)} == {float} and own - {0, 1}]
     if names[1:] and "label" not in names:
         raise make_column_question(table, "label", names)
     return names[:1]
@@ -183,15 +213,20 @@ def _contradicts_folders(reader: TableReader, matched: MatchedTable, folders: Cl
     return _could_be_classes(list_cells(matched.table, column)) and len(pairs) > len(dict(pairs))
 
 
-def _import_class_folders(use: str, by_folder: ClassFolders, folder: ImageFolder) -> ImportedData:
-    rows = {row["file"]: row for row in _list_folder_rows(use, by_folder, folder)}
+def _import_class_folders(use: str, by_folder: ClassFolders, reader: TableReader) -> ImportedData:
+    folder = reader.folder
     layout = "in class folders"
     if by_folder.levels != "class":
         layout += f", read as {by_folder.levels}"
-    places = {(one.scanner, one.patient, one.split) for one in by_folder.labels.values()}
+    places = [*{(one.scanner, one.patient, one.split) for one in by_folder.labels.values()}]
+    ids_restart = ids_restart_at_sites([p[1] for p in places], [p[2] for p in places])
+    rows = {row["file"]: row for row in _list_folder_rows(use, by_folder, folder, ids_restart)}
     splits = Counter((scanner, patient) for scanner, patient, _ in places if patient)
-    shared = sum(count > 1 for count in splits.values())
-    problem = "occur in several splits; if they are the same people, scores are optimistic"
+    shared = sum(n > 1 and (ids_restart or one.isdecimal()) for (_, one), n in splits.items())
+    problem = (
+        "occur in several splits, and count as different patients; if they are the same people,"
+        " scores are optimistic until you give --patient-pattern"
+    )
     warning = DataWarning(codes.PATIENT_IDENTITY, problem, shared, len(splits), "patient folders")
     return ImportedData(
         use,
@@ -199,12 +234,18 @@ def _import_class_folders(use: str, by_folder: ClassFolders, folder: ImageFolder
         layout,
         [*rows.values()],
         patient_origin="from their folders" if splits and use != "dicom" else "",
-        notes=[warning] if shared else [],
+        notes=[warning] if shared and not reader.options.patient_pattern else [],
     )
 
 
-def _list_folder_rows(use: str, by_folder: ClassFolders, folder: ImageFolder) -> Iterator[Row]:
-    """Yield the row of each image, or that of the folder with which the image shares its label."""
+def _list_folder_rows(
+    use: str, by_folder: ClassFolders, folder: ImageFolder, ids_restart: bool
+) -> Iterator[Row]:
+    """Yield the row of each image, or that of the folder with which the image shares its label.
+
+    Args:
+        ids_restart: whether each split numbers its patients from the start
+    """
     has_folder_rows = by_folder.levels.endswith("patient")
     for image, one in by_folder.labels.items():
         row = {"label": one.label, "scanner": one.scanner, "split": one.split}
@@ -214,7 +255,8 @@ def _list_folder_rows(use: str, by_folder: ClassFolders, folder: ImageFolder) ->
         elif one.patient:
             # Plain numbers start anew in each class. Any other name is one person in all classes.
             scope = one.label if has_folder_rows and one.patient.isdecimal() else ""
-            row["patient"] = "/".join(filter(None, (one.scanner, one.split, scope, one.patient)))
+            part = one.split if ids_restart or one.patient.isdecimal() else ""
+            row["patient"] = "/".join(filter(None, (one.scanner, part, scope, one.patient)))
             if has_folder_rows and use == "images":
                 path = dict(list_folders_along_path(image.parent, folder.root))[one.patient]
         yield {"file": format_cell(folder.root, path), **row}

@@ -20,8 +20,14 @@ _Pairs = dict[Path, list[Path]]
 
 
 def find_volume_masks(base: Path, files: Sequence[Path]) -> list[Path]:
-    """Return the volume files whose paths below `base` have a word such as "mask"."""
-    return [f for f in files if any(map(_MASK_WORD.fullmatch, _split_path(f.relative_to(base))))]
+    """Return the volume files whose paths below `base` have a word such as "mask".
+
+    If all have one, as in CT-Seg_20cases/ beside Lung_Mask/, the word must end a name.
+    """
+    masks = [f for f in files if any(map(_MASK_WORD.fullmatch, _split_path(f.relative_to(base))))]
+    if len(masks) < len(files):
+        return masks
+    return [f for f in files if any(map(_ends_with_mask_word, f.relative_to(base).parts))]
 
 
 def pair_volumes(base: Path, files: Sequence[Path], mask_folder: Path | None) -> _Pairs:
@@ -44,6 +50,11 @@ def pair_volumes(base: Path, files: Sequence[Path], mask_folder: Path | None) ->
         if any(pairs.values()):
             return pairs
     return {}
+
+
+def _ends_with_mask_word(name: str) -> bool:
+    words = [word for word in _split_path(name.partition(".")[0]) if word.isalpha()]
+    return any(map(_MASK_WORD.fullmatch, words[-1:]))
 
 
 def _pair_by_path(images: Sequence[Path], masks: Sequence[Path]) -> _Pairs:

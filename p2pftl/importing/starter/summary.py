@@ -84,7 +84,8 @@ def describe_study(
         origin = data.stated.get("split", "the names of the folders, files or arrays")
         splits.append(f"{', '.join(given)}, from {origin}")
     if shards and not parts["test"]:
-        splits.append(f"{len(_list_test_samples(shards)):,} test, drawn from the seed")
+        drawn = f"{len(_list_test_samples(shards)):,} test, drawn from the seed"
+        splits.append(f"of these, {drawn}" if splits else drawn)
     if splits:
         yield "split", "; ".join(splits)
 
@@ -98,7 +99,8 @@ def describe_update(data: ImportedData, added: Sequence[Row]) -> Iterator[Line]:
     if classes:
         yield "classes", ", ".join(f"{name} ({count:,})" for name, count in sorted(classes.items()))
     yield from describe_omissions(data)
-    for column in filter(None, (data.label_column, "patient" if _describe_patients(data) else "")):
+    has_patients = any(row.get("patient") for row in data.rows)
+    for column in filter(None, (data.label_column, "patient" if has_patients else "")):
         if missing := sum(not row.get(column) for row in added):
             yield "to do", f"fill the column {column} in {format_count(missing, 'new row')}"
 
@@ -126,7 +128,7 @@ def describe_omissions(data: ImportedData, notes: Sequence[str] = ()) -> Iterato
     if others := len(tables) - len(names):
         names.append(format_count(others, "further table" if names else "table"))
     if names:
-        yield "not used", f"{', '.join(names)}; see --labels and --label-column"
+        yield "not used", f"{', '.join(names)}; --labels and --label-column name a CSV table"
     for text in texts:
         if " left out: " not in text and NO_PATIENTS_NAMED not in text:
             code, _, rest = text.partition(" ")
