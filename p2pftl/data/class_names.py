@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
 from difflib import SequenceMatcher
 from itertools import combinations
@@ -16,6 +16,7 @@ from p2pftl.data.cells import (
 )
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import DataWarning, SkipReason, summarize_skip_reasons
+from p2pftl.data.grouping import collect_values
 
 MIN_LIKENESS = 0.8  # difflib similarity of two words; "tumor" and "tumour" score 0.91
 MAX_COMPARED_CLASSES = 200
@@ -116,16 +117,14 @@ def _split_words(name: str) -> list[str]:
 
 def _find_near_names(names: Sequence[str], sites: Sequence[str]) -> list[DataWarning]:
     """Return a warning for each pair of similar class names, unless one site uses both."""
-    sites_of: dict[str, set[str]] = defaultdict(set)
-    for name, site in zip(names, sites, strict=True):
-        sites_of[name] |= {site} - {""}
+    sites_of = collect_values(zip(names, sites, strict=True))
     return [
         DataWarning(
             codes.INVALID_LABEL,
             f"{a} and {b} are two classes; if they mean the same, use one spelling",
         )
         for a, b in combinations(sorted(sites_of)[:MAX_COMPARED_CLASSES], 2)
-        if not sites_of[a] & sites_of[b] and _differ_by_typo(a, b)
+        if not any(sites_of[a] & sites_of[b]) and _differ_by_typo(a, b)
     ]
 
 

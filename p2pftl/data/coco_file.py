@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -25,6 +25,7 @@ from p2pftl.data.annotations import (
     read_annotation_bytes,
 )
 from p2pftl.data.findings import DataWarning
+from p2pftl.data.grouping import group_by
 from p2pftl.data.manifest import JSON_CAP, parse_split
 
 _PARSE_ERRORS = (KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError)
@@ -50,9 +51,7 @@ def read_coco_file(
         entries = {_parse_id(entry["id"]): entry for entry in document["images"]}
         if len(entries) < len(document["images"]):
             raise ValueError("two images of the COCO file have the same id")
-        annotations = defaultdict(list)
-        for entry in document["annotations"]:
-            annotations[_parse_id(entry["image_id"])].append(entry)
+        annotations = group_by(document["annotations"], lambda box: _parse_id(box["image_id"]))
         images = []
         areas = []
         for number, (key, entry) in enumerate(entries.items(), 1):

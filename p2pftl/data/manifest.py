@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -14,7 +13,6 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_files_and_zip_members
-from p2pftl.data.bags import group_rows
 from p2pftl.data.cells import (
     normalize_category,
     parse_numbers,
@@ -28,6 +26,7 @@ from p2pftl.data.column_aliases import (
 from p2pftl.data.columns import NO_COLUMNS, Columns, read_cell
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import DataWarning, SkipReason, WarningCollector
+from p2pftl.data.grouping import collect_values, group_by
 from p2pftl.data.issuers import simplify_issuer
 from p2pftl.data.tables import Table, read_table
 
@@ -270,9 +269,7 @@ def _check_rows(
 
 def _object_to_nested_lines(lines: Sequence[ManifestRow], notes: WarningCollector) -> None:
     """Object to a line, faulty or not, that takes a file out of another patient's folder."""
-    patients = defaultdict(set)
-    for line in lines:
-        patients[line.file].add(line.patient)
+    patients = collect_values((line.file, line.patient) for line in lines)
     for line in lines:
         outer = {patient for folder in line.file.parents for patient in patients.get(folder, ())}
         if outer - {line.patient or None}:
@@ -285,8 +282,7 @@ def _object_to_nested_lines(lines: Sequence[ManifestRow], notes: WarningCollecto
 def _drop_repeated_rows(rows: Sequence[ManifestRow], notes: WarningCollector) -> list[ManifestRow]:
     """Record an error for each file or id listed twice, and keep one row if its rows agree."""
     kept = []
-    for group in group_rows((row.file, row.id, row.issuer) for row in rows):
-        first, *repeats = (rows[k] for k in group)
+    for first, *repeats in group_by(rows, lambda row: (row.file, row.id, row.issuer)).values():
         agree = all(replace(row, where=first.where) == first for row in repeats)
         problem = f"the same {'id' if first.id else 'file'} is in several lines"
         if agree:

@@ -35,6 +35,7 @@ from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import PatientSplit, Sample
+from p2pftl.data.grouping import group_by
 
 Patients = Mapping[str, Sequence[Sample]]
 
@@ -386,10 +387,7 @@ def _check_patient_count(
 
 def group_by_patient(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
     """Return the samples of each patient, in the order in which the patients first occur."""
-    grouped: dict[str, list[Sample]] = defaultdict(list)
-    for sample in samples:
-        grouped[sample.patient].append(sample)
-    return dict(grouped)
+    return group_by(samples, lambda sample: sample.patient)
 
 
 def majority_label(samples: Sequence[Sample]) -> int:
@@ -409,9 +407,7 @@ def find_majority_site_or_scanner(samples: Sequence[Sample]) -> str:
 
 
 def _group_by_class(patients: Patients) -> dict[int, list[str]]:
-    by_class: dict[int, list[str]] = defaultdict(list)
-    for key in sorted(patients):
-        by_class[majority_label(patients[key])].append(key)
+    by_class = group_by(sorted(patients), lambda key: majority_label(patients[key]))
     return dict(sorted(by_class.items()))
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import combinations
@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from p2pftl.data.cohort import Sample
 from p2pftl.data.files import natural_sort_key
+from p2pftl.data.grouping import collect_values
 from p2pftl.data.path_names import SITE_WORD, is_image, split_words
 from p2pftl.data.volumes.formats import get_suffix, is_volume_file
 from p2pftl.importing.layouts.names import is_image_folder_name
@@ -258,17 +259,18 @@ def _restarts_at_level(images: Sequence[_Image], keys: Sequence[str], level: int
     One patient's slices can lie in two classes or splits, and dividing them would leak. So equal
     keys are different patients only if they count from 0 or 1, and whole file names recur too.
     """
-    own_keys = defaultdict(set)
-    names = defaultdict(set)
-    kinds = defaultdict(set)
-    splits = defaultdict(set)
-    for image, key in zip(images, keys, strict=True):
-        folder = image.path.split("/")[-level]
-        if key:
-            own_keys[folder].add(key)
-            names[folder].add((key, image.original))
-            kinds[folder].add((image.label, image.sample.scanner, image.sample.site))
-            splits[folder].add(image.sample.split)
+    keyed = [
+        (image.path.split("/")[-level], key, image)
+        for image, key in zip(images, keys, strict=True)
+        if key
+    ]
+    own_keys = collect_values((folder, key) for folder, key, _ in keyed)
+    names = collect_values((folder, (key, image.original)) for folder, key, image in keyed)
+    kinds = collect_values(
+        (folder, (image.label, image.sample.scanner, image.sample.site))
+        for folder, _, image in keyed
+    )
+    splits = collect_values((folder, image.sample.split) for folder, _, image in keyed)
     ordered = {folder: sorted(own, key=natural_sort_key) for folder, own in own_keys.items()}
     from_start = [one for one, own in ordered.items() if re.search(r"(?<!\d)0*[01]\D*$", own[0])]
     for first, second in combinations(from_start, 2):

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache
+from operator import attrgetter
 from pathlib import Path
 from typing import ClassVar, Literal, TypeVar
 
@@ -33,6 +34,7 @@ from p2pftl.data.findings import (
     make_not_a_slice_error,
     raise_if_error,
 )
+from p2pftl.data.grouping import collect_values, group_by
 from p2pftl.data.issuers import simplify_issuer
 from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.manifest import NOT_IN_TABLE, Manifest, ManifestRow, list_table_paths
@@ -218,12 +220,8 @@ class FolderReader:
 
     def _restore_id_spellings(self, manifest: Manifest, present: Set[str]) -> Manifest:
         """Match a table's id 7 to the DICOM id 007, if each side spells that id in only one way."""
-        in_headers: dict[str, set[str]] = defaultdict(set)
-        in_table: dict[str, set[str]] = defaultdict(set)
-        for key in present:
-            in_headers[normalize_id(key)].add(key)
-        for row in manifest.rows:
-            in_table[normalize_id(row.id)].add(row.id)
+        in_headers = collect_values((normalize_id(key), key) for key in present)
+        in_table = collect_values((normalize_id(row.id), row.id) for row in manifest.rows)
         for row in manifest.rows:
             if row.id not in present and in_headers[normalize_id(row.id)]:
                 problem = "the id matches a DICOM header only as a number, as 7 matches 007"
@@ -248,9 +246,9 @@ class FolderReader:
         self, slices: Sequence[ListedSlice], manifest: Manifest
     ) -> Sequence[ListedSlice]:
         """Object to each id that matches several patients. Drop those of an accession number."""
-        patients: dict[str, set[str]] = defaultdict(set)
-        for entry in slices:
-            patients[getattr(entry.header, manifest.id_field)].add(entry.header.patient)
+        patients = collect_values(
+            (getattr(entry.header, manifest.id_field), entry.header.patient) for entry in slices
+        )
         shared = {row.id: row.where for row in manifest.rows if len(patients[row.id]) > 1}
         if manifest.id_field != "accession":
             for where in shared.values():
@@ -352,9 +350,7 @@ def group_by_series(slices: Sequence[ListedSlice]) -> list[list[ListedSlice]]:
 
     The series UID alone is not enough, because anonymisers can reuse it in several studies.
     """
-    groups: dict[tuple[str, ...], list[ListedSlice]] = defaultdict(list)
-    for entry in slices:
-        groups[entry.header.patient, entry.header.study, entry.header.series].append(entry)
+    groups = group_by(slices, attrgetter("header.patient", "header.study", "header.series"))
     return list(groups.values())
 
 

@@ -11,12 +11,12 @@ A split must keep each patient's images together, so every slice needs a patient
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from collections.abc import Collection, Sequence
 
 from p2pftl.core import codes
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import SkipReason
+from p2pftl.data.grouping import group_by
 from p2pftl.data.issuers import simplify_issuer
 from p2pftl.data.patients import merge_linked_patient_keys
 
@@ -53,9 +53,7 @@ def identify_patients(
     Args:
         names: patient of each slice according to the manifest, or "" if not given
     """
-    by_id: dict[str, list[SliceHeader]] = defaultdict(list)
-    for header in headers:
-        by_id[header.patient].append(header)
+    by_id = group_by(headers, lambda header: header.patient)
     people = {}
     for key, group in by_id.items():
         is_placeholder = _is_shared_by_all_patients(key, by_id)

@@ -12,6 +12,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.bags import group_rows
 from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard, collect_class_labels
+from p2pftl.data.grouping import group_by
 from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.holdout.partition_table import PartitionTable
 from p2pftl.data.holdout.stratify import draw_test_patients, draw_validation_patients
@@ -221,9 +222,7 @@ def _assign_test_patients_to_sites(
     for twin, keys in assigned.items():
         for site in {site_of.get(key, "") for key in keys}:
             twins_by_site[site][twin] = keys
-    test_by_site: dict[str, list[str]] = defaultdict(list)
-    for key in test_patients:
-        test_by_site[site_of.get(key, "")].append(key)
+    test_by_site = group_by(test_patients, lambda key: site_of.get(key, ""))
     own_test: dict[str, list[str]] = {twin: [] for twin in assigned}
     for site, tested in test_by_site.items():
         for key, twin in _match_class_mixes(tested, twins_by_site.get(site, assigned), labels):

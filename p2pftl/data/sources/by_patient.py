@@ -18,14 +18,14 @@ The key is the unit of clipping, splitting and charging.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.bags import BagMembership, encode_keys_as_integers, group_rows
+from p2pftl.data.bags import BagMembership, encode_keys_as_integers
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.faults import Fault, format_fault_list, summarize_faults
+from p2pftl.data.grouping import collect_values, group_by
 from p2pftl.data.manifest import Manifest
 from p2pftl.data.patients import pseudonymize_keys
 from p2pftl.data.sources.listing import ListedItem, Listing, group_into_bags
@@ -54,7 +54,7 @@ def group_by_key(listing: Listing) -> list[list[ListedItem]]:
         if item.grey_fingerprint and not any(item.signature):
             # Many patients have the same blank picture, so it must not identify any of them.
             item.grey_fingerprint += item.names[0].encode(errors="surrogatepass")
-    return [[items[row] for row in rows] for rows in group_rows(item.patient for item in items)]
+    return list(group_by(items, lambda item: item.patient).values())
 
 
 def replace_keys_by_pseudonyms(items: Sequence[ListedItem]) -> None:
@@ -68,8 +68,8 @@ def form_bags(items: Sequence[ListedItem], manifest: Manifest) -> None:
 
     An image with a label of its own becomes a bag of one, which is pooled to itself.
     """
-    for rows in group_rows(item.patient for item in items):
-        group_into_bags([items[row] for row in rows], manifest, has_blocks=False)
+    for own in group_by(items, lambda item: item.patient).values():
+        group_into_bags(own, manifest, has_blocks=False)
     units = {item.place.unit for item in items if item.place}
     if not units:
         return
@@ -132,9 +132,7 @@ def _check_classes_are_common(listing: Listing, source: SiteSource) -> None:
     """Raise E165 if the list of classes, which is not protected, depends on one patient."""
     if source.get_declared_classes() or source.has_boxes or source.has_masks:
         return
-    patients = defaultdict(set)
-    for item in listing.items:
-        patients[item.label].add(item.patient)
+    patients = collect_values((item.label, item.patient) for item in listing.items)
     if any(len(keys) == 1 for keys in patients.values()):
         problem = "a class has only one patient, whom the list of classes would reveal"
         raise DataError(codes.PRIVACY_LEAK, problem, where="data", fix="set data.classes")

@@ -6,15 +6,14 @@ remain under the setting `broken: skip`.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
-from p2pftl.data.bags import group_rows
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.findings import SkipReason, Unit, WarningCollector
+from p2pftl.data.grouping import collect_values, group_by
 from p2pftl.data.sources.listing import ListedItem
 
 # The earliest part is kept, because a model may already have been trained on its images.
@@ -73,11 +72,10 @@ def drop_conflicting_copies(
     Args:
         same_patient: whether the manifest must name the same patient for all copies
     """
-    keys = (tuple(item.fingerprints) for item in items)
     doubtful: set[object] = set()
     dropped: set[ListedItem] = set()
-    for rows in group_rows(keys):
-        first, *copies = group = sorted((items[row] for row in rows), key=_rank_part)
+    for group in group_by(items, lambda item: tuple(item.fingerprints)).values():
+        first, *copies = sorted(group, key=_rank_part)
         labels_differ = len({_get_label(item) for item in group}) > 1
         if labels_differ:
             doubtful.update(item.row.where or item for item in group)
@@ -98,9 +96,8 @@ def report_conflicting_labels(
     items: Sequence[ListedItem], notes: WarningCollector, unit: Unit
 ) -> None:
     """Record the warning E305 for each image that also occurs with another label."""
-    labelled = {(tuple(item.fingerprints), _get_label(item)) for item in items}
-    labels = Counter(image for image, _ in labelled)
-    count = sum(labels[tuple(item.fingerprints)] > 1 for item in items)
+    labels = collect_values((tuple(item.fingerprints), _get_label(item)) for item in items)
+    count = sum(len(labels[tuple(item.fingerprints)]) > 1 for item in items)
     notes.reasons[unit] += [_KEPT_DOUBTFUL_LABEL] * count
 
 

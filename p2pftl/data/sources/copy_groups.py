@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,6 +17,7 @@ from p2pftl.data.bags import encode_keys_as_integers, group_rows
 from p2pftl.data.cache.decode_cache import DecodeCache, DecodedItem, Decoder
 from p2pftl.data.cohort import Catalogue, Sample, SiteSource, number_patients
 from p2pftl.data.findings import DataWarning
+from p2pftl.data.grouping import group_by
 from p2pftl.data.near_copies import NearCopies, Rows, find_near_copies
 from p2pftl.data.patients import merge_linked_patient_keys
 
@@ -169,9 +170,7 @@ def _merge_patients(samples: Sequence[Sample], copies: NearCopies) -> list[str]:
         links = pending.pop()
         ends = [samples[row].patient for row in copies.pairs[links].ravel().tolist()]
         roots = _connect_pairs(ends)
-        members: dict[str, list[str]] = defaultdict(list)
-        for patient, root in roots.items():
-            members[root].append(patient)
+        members = group_by(roots, roots.__getitem__)
         for rows in group_rows(roots[patient] for patient in ends[::2]):
             group = members[roots[ends[2 * rows[0]]]]
             counts = Counter(strata[patient] for patient in group)

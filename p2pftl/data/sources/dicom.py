@@ -17,7 +17,6 @@ from annotated_types import Ge, Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.annotations import AnnotatedImage
-from p2pftl.data.bags import group_rows
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Cohort, Sample, Window
 from p2pftl.data.dicom.box_table import BoxKey
@@ -45,6 +44,7 @@ from p2pftl.data.findings import (
     WarningCollector,
     summarize_skip_reasons,
 )
+from p2pftl.data.grouping import group_by
 from p2pftl.data.manifest import Manifest, check_has_table, read_manifest
 from p2pftl.data.slice_geometry import compute_letterbox_placement, find_plane
 from p2pftl.data.sources.file_source import FileSource
@@ -54,7 +54,6 @@ from p2pftl.data.sources.listing import (
     ListedItem,
     Listing,
 )
-from p2pftl.data.stored_scan import Rescanner
 
 LESION_CLASSES = ("no lesion", "lesion")
 _IDS = attrgetter("header.patient", "header.study", "header.series", "header.instance")
@@ -178,9 +177,7 @@ class Dicom(DicomSource, FileSource):
             DataError: E3xx if a file has changed since `list_samples` checked it
         """
         # Group the samples by file, so that a multi-frame file is loaded only once.
-        rows_by_file: dict[tuple[str, Rescanner | None], list[int]] = defaultdict(list)
-        for row, sample in enumerate(samples):
-            rows_by_file[sample.file, sample.rescan].append(row)
+        rows_by_file = group_by(range(len(samples)), lambda k: (samples[k].file, samples[k].rescan))
         files = [
             ListedFile(
                 Path(file), f"{self.path}: slice {rows[0] + 1} of the {len(samples)} asked for"
@@ -337,7 +334,7 @@ def _choose_series_by_patient(
     slices: Sequence[ListedSlice], reader: FolderReader
 ) -> list[ListedSlice]:
     """Apply the series filter to each patient alone, even if two have the same study UID."""
-    patients = ([slices[row] for row in rows] for rows in group_rows(map(_get_own_key, slices)))
+    patients = group_by(slices, _get_own_key).values()
     chosen = [entry for own in patients for entry in reader.choose_series(own)]
     return sorted(chosen, key=_IDS)
 

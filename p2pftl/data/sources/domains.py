@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -33,12 +32,13 @@ from p2pftl.data.cohort import (
 )
 from p2pftl.data.colour import compute_luma, get_pixel_shape, map_channels, repeat_as_rgb
 from p2pftl.data.files import resize_to_square
+from p2pftl.data.grouping import group_by
 from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.holdout.private_shards import list_split_keys
 from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.patients import make_sample_identity
 from p2pftl.data.sources.medmnist import MedMnist
-from p2pftl.data.split import Iid
+from p2pftl.data.split import Iid, group_by_patient
 
 Bound = Annotated[float, Interval(ge=0, le=1)]
 # sources of volumes, or of images with boxes instead of a class
@@ -437,13 +437,8 @@ def _limit_patients(samples: Sequence[Sample], max_patients: int, seed: int) -> 
 
 def _group_by_part_and_class(samples: Sequence[Sample]) -> dict[tuple[str, int], list[str]]:
     """Group the patients by the (split, class) of their first image."""
-    groups: dict[tuple[str, int], list[str]] = defaultdict(list)
-    seen: set[str] = set()
-    for sample in samples:
-        if sample.patient not in seen:
-            groups[sample.split, sample.label].append(sample.patient)
-            seen.add(sample.patient)
-    return groups
+    firsts = {key: own[0] for key, own in group_by_patient(samples).items()}
+    return group_by(firsts, lambda key: (firsts[key].split, firsts[key].label))
 
 
 def _check_domains_disjoint(catalogues: Mapping[str, Catalogue]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from itertools import combinations
 
@@ -10,6 +10,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import WarningCollector, make_import_error
+from p2pftl.data.grouping import collect_values
 from p2pftl.data.patients import normalize_patient_id
 from p2pftl.data.sources.listing import ListedItem
 
@@ -113,10 +114,7 @@ def _numbering_restarts(ids: Sequence[str], sites: Sequence[str]) -> bool:
 
     The ids of patients who visited two sites are fewer, and scattered over the whole range.
     """
-    by_site: dict[str, set[str]] = defaultdict(set)
-    for key, site in zip(ids, sites, strict=True):
-        if site and key:
-            by_site[site].add(key)
+    by_site = collect_values(pair for pair in zip(sites, ids, strict=True) if all(pair))
     ordered = [sorted(sorted(own), key=natural_sort_key) for own in by_site.values()]
     for first, second in combinations(ordered, 2):
         count = min(len(first), len(second))

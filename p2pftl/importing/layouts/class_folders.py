@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 import statistics
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from p2pftl.data.class_folders import FolderLevels
 from p2pftl.data.class_names import simplify_spelling
+from p2pftl.data.grouping import collect_values
 from p2pftl.data.path_names import SITE_WORD, UNLABELLED_NAME, FolderNames, find_matching_word
 from p2pftl.importing.layouts.image_folder import ImageFolder, count_wrapper_folders
 from p2pftl.importing.layouts.names import is_image_folder_name
@@ -188,9 +189,9 @@ def _ask_about_classes(labels: Collection[FolderLabel]) -> str:
     splits = {one.split for one in labels}
     if "" in splits and len(splits) > 1:
         return "some folders lie beside the train, val or test folders: are they classes?"
-    by_place = defaultdict(set)
-    for one in labels:
-        by_place[one.split, one.scanner].add(simplify_spelling(one.label))
+    by_place = collect_values(
+        ((one.split, one.scanner), simplify_spelling(one.label)) for one in labels
+    )
     if labels and {*map(simplify_spelling, names)} not in by_place.values():
         return "the splits or sites have different subfolders: are all of them classes?"
     return ""

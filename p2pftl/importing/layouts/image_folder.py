@@ -14,6 +14,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import open_file
 from p2pftl.data.findings import SkipReason
+from p2pftl.data.grouping import group_by
 from p2pftl.data.image_file import FILE_CAP
 from p2pftl.data.path_names import FolderNames, is_image, list_parent_folder_names, split_words
 from p2pftl.data.volumes.formats import get_stem
@@ -126,10 +127,7 @@ class ImageFolder:
     @cached_property
     def _by_place(self) -> dict[tuple[FolderNames, str], list[Path]]:
         places = {names: self._simplify_folders(names) for names in {*self.images.values()}}
-        index = defaultdict(list)
-        for image, names in self.images.items():
-            index[places[names], _get_stem(image)].append(image)
-        return index
+        return group_by(self.images, lambda image: (places[self.images[image]], _get_stem(image)))
 
     def _simplify_folders(self, names: FolderNames) -> FolderNames:
         """Remove generic folder names such as `images` and `labels` from a path.

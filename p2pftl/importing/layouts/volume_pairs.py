@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.grouping import group_by
 from p2pftl.data.path_names import MASK_WORD
 
 _IMAGE_WORD = re.compile(
@@ -54,11 +54,8 @@ def _pair_by_path(images: Sequence[Path], masks: Sequence[Path]) -> _Pairs:
 
 def _pair_by_folder(images: Sequence[Path], masks: Sequence[Path]) -> _Pairs:
     """Give each folder's only volume, or only CT, the masks in it and in its subfolders."""
-    by_folder = defaultdict(list)
-    for image in images:
-        by_folder[image.parent].append(image)
     owners = {}
-    for folder, own in by_folder.items():
+    for folder, own in group_by(images, lambda image: image.parent).items():
         first, *others = [image for image in own if "ct" in _split_path(image.name)] or own
         if others or not folder.name:
             return {}
@@ -86,13 +83,11 @@ def _pair_by_key(
     images: Sequence[Path], masks: Sequence[Path], make_key: Callable[[Path], tuple[str, ...]]
 ) -> _Pairs:
     """Map each volume whose key no other volume has to the masks with that key."""
-    images_by_key = defaultdict(list)
-    masks_by_key = defaultdict(list)
-    for image in images:
-        images_by_key[make_key(image)].append(image)
-    for mask in masks:
-        masks_by_key[make_key(mask)].append(mask)
-    return {own[0]: masks_by_key[key] for key, own in images_by_key.items() if len(own) == 1}
+    images_by_key = group_by(images, make_key)
+    masks_by_key = group_by(masks, make_key)
+    return {
+        own[0]: masks_by_key.get(key, []) for key, own in images_by_key.items() if len(own) == 1
+    }
 
 
 def _split_path(path: Path | str) -> list[str]:

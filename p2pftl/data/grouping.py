@@ -1,0 +1,26 @@
+"""Group items by a key. The groups are in the order in which their keys first occur."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable
+from typing import TypeVar
+
+Item = TypeVar("Item")
+Key = TypeVar("Key", bound=Hashable)
+
+
+def group_by(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, list[Item]]:
+    """Return the items of each key, in their order. The items need not be sorted."""
+    groups: dict[Key, list[Item]] = {}
+    for item in items:
+        groups.setdefault(key(item), []).append(item)
+    return groups
+
+
+def collect_values(pairs: Iterable[tuple[Key, Item]]) -> defaultdict[Key, set[Item]]:
+    """Return the distinct values of each key in (key, value) pairs. Any other key has none."""
+    values = defaultdict(set)
+    for key, value in pairs:
+        values[key].add(value)
+    return values
