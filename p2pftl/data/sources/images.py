@@ -78,6 +78,9 @@ _STRETCHED = SkipReason(
 )
 _FILLED = SkipReason(codes.IMAGE_CONVERTED, "filled: they are not square, and get a black border")
 
+_Lines = dict[ManifestRow, ManifestRow]
+"""The row of each image, with the line of the manifest that lists the image or its folder."""
+
 
 @dataclass(frozen=True)
 class Images(FileSource):
@@ -162,7 +165,8 @@ class Images(FileSource):
                 fix=fix,
             )
         notes = WarningCollector(self.broken, self.open_cache().save_fault_list)
-        rows, manifest = self._list_rows(root, notes)
+        lines, manifest = self._list_rows(root, notes)
+        rows = [*lines]
         notes.totals["files"] = len(rows) + len(notes.reasons["files"])
         # Decode the files, and skip or reject those that are bad.
         results = self.open_cache().decode_and_index(
@@ -177,7 +181,7 @@ class Images(FileSource):
         if not facts:
             raise notes.make_no_usable_data_error("image", root)
         self.check_images([*facts.values()], _STRETCHED if self.stretch else _FILLED, root, notes)
-        return self._build_listing(rows, facts, manifest, notes)
+        return self._build_listing(lines, facts, manifest, notes)
 
     @property
     def _root(self) -> Path:
@@ -185,31 +189,21 @@ class Images(FileSource):
 
     def _build_listing(
         self,
-        rows: list[ManifestRow],
+        lines: _Lines,
         facts: Mapping[Path, ImageMetadata],
         manifest: Manifest,
         notes: WarningCollector,
     ) -> Listing:
         """List the images that were decoded, which are the keys of `facts`."""
         root = self.data_path or ""
-        lines = {row.where: row.file for row in manifest.rows}
-        rows.sort(key=lambda row: natural_sort_key(str(row.file)))
+        rows = sorted(lines, key=lambda row: natural_sort_key(str(row.file)))
         # Skipped files are included here, so that skipping a file does not shift the blocks.
         group, keys = self._assign_patients(rows)
         items = [
-            _make_item(row, facts[row.file], key, _name_patient(row, lines, root))
+            _make_item(row, lines[row], facts[row.file], key, root)
             for row, key in zip(rows, keys, strict=True)
             if row.file in facts
         ]
-        for item in items:
-            is_named = item.row.patient and item.row.patient not in lines
-            unnamed = item.row.bag or item.row.original or item.names[0]
-            item.key = item.row.patient if is_named else unnamed
-            folder = item.names[0].rpartition("/")[2]  # an operator knows a folder by its own name
-            if folder in item.file.parent.parts:
-                item.given_ids = (*item.names, folder)
-        for item, line in zip(items, _find_lines(items, manifest), strict=True):
-            item.line = line
         if len({bool(row.patient if group == "patient" else row.bag) for row in rows}) > 1:
             notes.objections.append(make_unnamed_rows_error(root))
         if group != "patient":
@@ -282,7 +276,7 @@ class Images(FileSource):
         centre, width = self.window
         return centre - width / 2, centre + width / 2
 
-    def _list_rows(self, root: str, notes: WarningCollector) -> tuple[list[ManifestRow], Manifest]:
+    def _list_rows(self, root: str, notes: WarningCollector) -> tuple[_Lines, Manifest]:
         """List the images with their labels, and return the manifest that they come from."""
         check_has_table(self.targets, self.manifest, self.columns)
         if self.path and find_archive(self._root) and not is_folder(self._root):
@@ -410,30 +404,29 @@ def check_ct_pictures_are_grey(source: DataSource) -> None:
         raise DataError(codes.UNREADABLE_IMAGE, problem, where="data.hu_window", fix=fix)
 
 
-def _make_item(row: ManifestRow, image: ImageMetadata, patient: str, name: str) -> ListedItem:
-    link = image.fingerprint
-    item = ListedItem(row.file, 0, row.where, (link,), link, patient, (name,), row, row.label)
-    item.series = row.file.parent, row.file.parent
-    item.signature = image.signature
-    item.grey_fingerprint = image.grey_fingerprint
-    return item
-
-
-def _find_lines(items: Sequence[ListedItem], manifest: Manifest) -> list[str]:
-    """Return the manifest line that lists each image, directly or through a parent folder."""
-    lines = {row.file: row.where for row in manifest.rows}
-    return [lines.get(i.file) or next(filter(None, map(lines.get, i.file.parents))) for i in items]
-
-
-def _name_patient(row: ManifestRow, lines: Mapping[str, Path], root: str) -> str:
-    """Return a stable name for an image's patient, independent of the other images.
-
-    Args:
-        lines: the file or folder of each manifest line, keyed by the line's `where`
-    """
-    if row.patient in lines:  # the line names a folder, and no patient
-        return name_patient_by_path(lines[row.patient], root)
-    return row.patient or name_patient_by_path(row.file, root)
+def _make_item(
+    row: ManifestRow, line: ManifestRow, image: ImageMetadata, patient: str, root: str
+) -> ListedItem:
+    """Build the item of an image. Its name and key depend only on the `line` that lists it."""
+    name = line.patient or name_patient_by_path(line.file, root)
+    folder = name.rpartition("/")[2]  # an operator knows a folder by its own name
+    return ListedItem(
+        row.file,
+        0,
+        row.where,
+        fingerprints=(image.fingerprint,),
+        content=image.fingerprint,
+        patient=patient,
+        names=(name,),
+        row=row,
+        class_name=row.label,
+        series=(row.file.parent, row.file.parent),
+        signature=image.signature,
+        grey_fingerprint=image.grey_fingerprint,
+        line=line.where,
+        given_ids=(name, folder) if folder in row.file.parent.parts else (),
+        key=line.patient or line.bag or line.original or name,
+    )
 
 
 def select_images(paths: Sequence[Path], where: str, notes: WarningCollector) -> list[Path]:
@@ -463,31 +456,28 @@ def _check_other_files(files: Sequence[Path], root: str, notes: WarningCollector
     select_images(files, root, notes)
 
 
-def _list_table_images(
-    manifest: Manifest, source: Images, notes: WarningCollector
-) -> list[ManifestRow]:
+def _list_table_images(manifest: Manifest, source: Images, notes: WarningCollector) -> _Lines:
     """Expand manifest rows into one row per image, treating a listed folder as one patient."""
-    rows = manifest.rows
-    named = {row.file: row for row in rows if not is_folder(row.file)}
-    # Visit the deepest paths first, so that the most specific row wins.
-    for row in sorted(rows, key=lambda row: -len(row.file.parts)):
-        if row.file in named:
+    lines = {line.file: line for line in manifest.rows if not is_folder(line.file)}
+    rows = {line: line for line in lines.values()}
+    # Visit the deepest paths first, so that the most specific line wins.
+    for line in sorted(manifest.rows, key=lambda line: -len(line.file.parts)):
+        if line.file in lines:
             continue
-        found = source.list_files(row.file, row.where)
-        files = select_images(found, row.where, notes)
+        files = select_images(source.list_files(line.file, line.where), line.where, notes)
         if not files:
             problem = "the folder named in the manifest has no image"
-            error = DataError(codes.DATA_NOT_FOUND, problem, where=row.where, fix="remove the line")
-            notes.record_fault("lines", error, file=row.file)
-        for number, file in enumerate(files, 1):
-            if manifest.is_left_out(file):
-                continue
-            where = describe_file_by_position(row.where, number, len(files))
-            patient = row.patient
-            named.setdefault(
-                file, replace(row, file=file, where=where, patient=patient or row.where)
+            error = DataError(
+                codes.DATA_NOT_FOUND, problem, where=line.where, fix="remove the line"
             )
-    return list(named.values())
+            notes.record_fault("lines", error, file=line.file)
+        for number, file in enumerate(files, 1):
+            if not manifest.is_left_out(file) and lines.setdefault(file, line) is line:
+                where = describe_file_by_position(line.where, number, len(files))
+                rows[replace(line, file=file, where=where, patient=line.patient or line.where)] = (
+                    line
+                )
+    return rows
 
 
 def _group_image_blocks(rows: Sequence[ManifestRow], block: int) -> list[str]:
