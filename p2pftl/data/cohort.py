@@ -561,8 +561,8 @@ class SiteSource(DataSource):
 
     @property
     def data_path(self) -> str | None:
-        """The folder or file that holds or lists the data, if there is one."""
-        return None
+        """The folder or file that holds or lists the data: the key `path`, or else `manifest`."""
+        return getattr(self, "path", None) or getattr(self, "manifest", None)
 
     def open_cache(self) -> DecodeCache:
         """Return the cache that holds this data source's decoded files."""

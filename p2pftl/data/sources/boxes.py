@@ -148,10 +148,6 @@ class DicomBoxes(DicomSource):
     window: Window = (-550.0, 1500.0)
     has_boxes: ClassVar[bool] = True
 
-    @property
-    def data_path(self) -> str | None:
-        return self.path
-
     def get_declared_classes(self) -> tuple[str, ...]:
         return self._slices.get_declared_classes()
 
@@ -255,10 +251,6 @@ class CocoBoxes(FileSource):
     original_kernel: str | None = None
     is_grey: ClassVar[bool] = True
     has_boxes: ClassVar[bool] = True
-
-    @property
-    def data_path(self) -> str | None:
-        return self.path
 
     @property
     def declared_scan(self) -> StoredScan:

@@ -105,10 +105,6 @@ class Dicom(DicomSource, FileSource):
     block: Annotated[int, Ge(1)] | None = None
     window: Window = (-550.0, 1500.0)
 
-    @property
-    def data_path(self) -> str | None:
-        return self.path or self.manifest
-
     def get_declared_classes(self) -> tuple[str, ...]:
         """Return the declared targets or classes, or the lesion classes for box labels."""
         by_boxes = self.label == "boxes" or (self.boxes and not self.label and not self.manifest)

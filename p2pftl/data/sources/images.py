@@ -141,10 +141,6 @@ class Images(FileSource):
     is_grey: ClassVar[bool] = True
 
     @property
-    def data_path(self) -> str | None:
-        return self.path or self.manifest
-
-    @property
     def declared_scan(self) -> StoredScan:
         return StoredScan.declare(self.original_kernel, self.pixel_mm, self.hu_window)
 
@@ -155,7 +151,7 @@ class Images(FileSource):
             DataError: E301..E308, E330, E333, E334
         """
         check_ct_pictures_are_grey(self)
-        root = self.path or self.manifest
+        root = self.data_path
         if root is None:
             fix = "give a folder or a table"
             raise DataError(
@@ -242,7 +238,7 @@ class Images(FileSource):
 
     def read_pixels(self, samples: Sequence[Sample]) -> npt.NDArray[np.uint8]:
         """Return the pixels of samples, shaped as in `read`."""
-        root = self.path or self.manifest
+        root = self.data_path
         files = [
             ListedFile(Path(sample.file), f"{root}: image {number} of the {len(samples)} asked for")
             for number, sample in enumerate(samples, 1)

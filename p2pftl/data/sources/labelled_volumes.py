@@ -112,10 +112,6 @@ class LabelledVolumes(VolumeSource):
     window: Window = (-550.0, 1500.0)
 
     @property
-    def data_path(self) -> str | None:
-        return self.path or self.manifest
-
-    @property
     def volume_slices(self) -> int:
         return self.slices
 

@@ -90,10 +90,6 @@ class Npz(FileSource):
             raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="data.colour", fix=fix)
 
     @property
-    def data_path(self) -> str | None:
-        return self.path
-
-    @property
     def volume_slices(self) -> int:
         return self.slices or 0
 

@@ -169,10 +169,6 @@ class Volumes(VolumeSource):
         return self.pictures
 
     @property
-    def data_path(self) -> str | None:
-        return self.path or self.manifest
-
-    @property
     def size(self) -> int:
         """The image size, which is always 0 because the volumes differ in size."""
         return 0
