@@ -130,8 +130,6 @@ class Volumes(VolumeSource):
             1 pixel for pictures, which [1, 2, 2] halves.
         window: intensity window as (centre, width). null means [40, 400] HU, or the grey values
             from 0 to 255 for pictures.
-        site_by: whether TotalSegmentator cases are grouped into sites by institute, or by scanner
-            manufacturer and model
         sites: the sites whose cases are used, for a table or TotalSegmentator. If empty, all sites
             are used.
         is_resampled: False only in the copy that `keep_originals` yields
@@ -201,7 +199,6 @@ class Volumes(VolumeSource):
         decoder = self._make_decoder(listing)
         patterns = decoder.patterns
         finder.unit = "images" if self.pictures else "volumes"
-        finder.notes.findings += listing.findings
         cases = self._index_cases(listing, decoder, finder)
         finder.notes.findings += explain_mask_changes(
             [own.facts.account for own in cases], finder.unit
@@ -376,7 +373,8 @@ class Volumes(VolumeSource):
             listed = [path for case in listing.cases for path in (case.image, *case.masks)]
             listed += [fault.file for fault in (*notes.faults, *notes.skipped) if fault.file]
             self._count_unlisted_files(self.manifest, normalise_path(self.path), listed, notes)
-        return listing.select_sites(self.sites)
+        notes.findings += listing.findings
+        return listing.select_sites(self.sites, notes)
 
     def _index_cases(
         self, listing: CaseList, decoder: CaseDecoder, finder: VolumeFinder
@@ -503,8 +501,6 @@ def _take_most_common(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
 
 def _find_complete(listing: CaseList, patterns: Mapping[str, str]) -> set[str]:
     """Return the structures that a fully annotated data set declares, by name or by mask value."""
-    if not listing.complete:
-        return set()
     values = [str(value) for own in listing.labels.values() for value in own]
     return _match_labels(patterns, [*listing.labels, *values])
 

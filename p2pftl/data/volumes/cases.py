@@ -72,9 +72,9 @@ class CaseList:
     """The cases of a data set.
 
     Attributes:
-        labels: mask values of each label name, or empty if the data set does not name its labels
+        labels: mask values of each label name, or empty if the data set does not name its labels.
+            Each was checked in every case, so that none is unknown.
         names_patients: whether a table assigns the cases to patients
-        complete: whether every structure was checked in every case, so that none is unknown
         channel: index of the CT channel, if the data set has several channels
         has_unnamed_lines: whether a table names the patients of only some lines
     """
@@ -83,12 +83,11 @@ class CaseList:
     labels: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
     findings: tuple[DataWarning, ...] = ()
     names_patients: bool = False
-    complete: bool = False
     channel: int | None = None
     has_unnamed_lines: bool = False
 
-    def select_sites(self, sites: Sequence[str]) -> CaseList:
-        """Return only the cases of `sites`, or all cases if `sites` is empty.
+    def select_sites(self, sites: Sequence[str], notes: WarningCollector) -> CaseList:
+        """Return only the cases of `sites`, or all if `sites` is empty, and count the others.
 
         Raises:
             DataError: E303 for a site that no case has
@@ -100,21 +99,19 @@ class CaseList:
                 fix = suggest_name(site, known)
                 raise DataError(codes.SCANNER_MISMATCH, problem, where="data.sites", fix=fix)
         wanted = {*map(normalize_category, sites)}
-        cases = (c for c in self.cases if not sites or normalize_category(c.site) in wanted)
-        chosen = replace(self, cases=tuple(cases))
-        notes = []
-        if others := len(self.cases) - len(chosen.cases):
-            problem = "left out: their site is not in data.sites"
-            notes.append(
-                DataWarning(codes.SCANNER_MISMATCH, problem, others, len(self.cases), "cases")
-            )
-        return replace(chosen, findings=(*self.findings, *notes))
+        cases = tuple(c for c in self.cases if not sites or normalize_category(c.site) in wanted)
+        total = len(self.cases)
+        problem = "left out: their site is not in data.sites"
+        notes.add_counted_warning(
+            codes.SCANNER_MISMATCH, problem, total - len(cases), total, "cases"
+        )
+        return replace(self, cases=cases)
 
 
 def list_cases(
     path: str,
     table: str | None,
-    notes: WarningCollector | None = None,
+    notes: WarningCollector,
     is_visible: Callable[[Path], bool] = bool,
 ) -> CaseList:
     """List the cases of a data set without opening volumes.
@@ -122,7 +119,7 @@ def list_cases(
     Args:
         path: folder of the files, or a table
         table: CSV table whose files are relative to `path`, or None
-        notes: records the faulty lines of a table. By default they are an error.
+        notes: records the faulty lines of a table
         is_visible: tells which files of the patient folders may be seen, by default all
 
     Raises:
@@ -199,29 +196,26 @@ def _parse_channel(cells: Mapping[str, str]) -> int | None:
     return int(cells["channel"]) if cells.get("channel", "").isdecimal() else None
 
 
-def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) -> CaseList:
+def _read_cases_table(table: str, root: Path, notes: WarningCollector) -> CaseList:
     """Read the cases from a CSV table with the columns TABLE_COLUMNS."""
     cases = []
     images: dict[Path, int] = {}
     content = read_table(table, allow_ragged=True)
     content.refuse_synonyms(("file", "patient", "site", "split"))
     content.require_columns(("file", "mask"), TABLE_COLUMNS)
-    collector = notes or WarningCollector("refuse")
-    content.record_line_count_and_errors(collector)
+    content.record_line_count_and_errors(notes)
     for number, cells in content.lines:
-        with collector.skip_on_error("lines", file=root / cells["file"]):
+        with notes.skip_on_error("lines", file=root / cells["file"]):
             case = parse_case(cells, root, table, number)
             if (first := images.setdefault(case.image, number)) != number:
                 problem = "the same image is in an earlier line"
                 fix = f"it is already in line {first}; keep one of the lines"
                 error = DataError(codes.INVALID_MANIFEST, problem, where=case.where, fix=fix)
-                collector.record_conflict(error, file=case.image)
+                notes.record_conflict(error, file=case.image)
                 continue
             cases.append(case)
-    if notes is None:
-        collector.raise_collected_errors()
     if content.lines and not cases:
-        raise collector.make_no_usable_data_error("line", table)
+        raise notes.make_no_usable_data_error("line", table)
     if not cases:
         raise DataError(
             codes.INVALID_MANIFEST,
@@ -237,7 +231,7 @@ def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) ->
         warnings += (
             DataWarning(codes.PATIENT_IDENTITY, problem, unnamed, len(content.lines), "lines"),
         )
-        collector.objections.append(make_unnamed_rows_error(table))
+        notes.objections.append(make_unnamed_rows_error(table))
     channel = _parse_channel(content.lines[0][1])
     has_gaps = names_patients and unnamed > 0
     return CaseList(
@@ -290,7 +284,7 @@ def list_nnunet_cases(path: str, root: Path) -> CaseList:
             )
     if not cases:
         raise DataError(codes.DATA_NOT_FOUND, "the folder imagesTr holds no images", where=path)
-    return CaseList(tuple(cases), labels, warnings, complete=True, channel=channel)
+    return CaseList(tuple(cases), labels, warnings, channel=channel)
 
 
 def is_non_ct_channel(file: Path, channel: int | None) -> bool:

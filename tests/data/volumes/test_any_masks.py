@@ -121,7 +121,8 @@ def check_account(drawing: Drawing, root: Path) -> None:
     hu = np.full(drawing.labels.shape, BACKGROUND)
     hu[:, 0] = -1000
     patterns = drawing.write(root / "patient", hu)
-    files = find_case_files(list_cases(str(root), None).cases[0], VolumeFinder("refuse"))
+    finder = VolumeFinder("refuse")
+    files = find_case_files(list_cases(str(root), None, finder.notes).cases[0], finder)
     assert files
     decoder = CaseDecoder(patterns, {}, drawing.spacing, (40, 400))
     decoded = decoder.decode(files)
