@@ -196,8 +196,9 @@ class Volumes(VolumeSource):
         return replace(catalogue, samples=tuple(replace(one, nested=nested) for one in cases))
 
     def _list_volumes(self, listing: CaseList, finder: VolumeFinder) -> Listing:
-        decoder = self._make_decoder(listing)
-        patterns = decoder.patterns
+        patterns = self._choose_patterns(listing)
+        reader = CaseReader(patterns, listing.labels, self.automatic_masks)
+        decoder = CaseDecoder(reader, self._spacing, self._window, self.open_cache())
         finder.unit = "images" if self.pictures else "volumes"
         cases = self._index_cases(listing, decoder, finder)
         finder.notes.findings += explain_mask_changes(
@@ -281,7 +282,7 @@ class Volumes(VolumeSource):
             volumes.append(decoded.arrays["image"])
             masks.append(decoded.arrays["labels"])
             originals.append(decoder.get_original_masks(decoded, own.contoured))
-        names = tuple(decoder.patterns)
+        names = tuple(decoder.reader.patterns)
         contoured = np.array([np.isin(names, own.contoured) for own in cases])
         return VolumeCohort(
             volumes,
@@ -318,21 +319,14 @@ class Volumes(VolumeSource):
         original = case.decoder.load_original(case.files)
         return measure_case(original.arrays["image"], original.facts.volume, get_regions(original))
 
-    def _make_decoder(self, listing: CaseList) -> CaseDecoder:
-        return CaseDecoder(
-            self._choose_patterns(listing),
-            listing.labels,
-            self._spacing,
-            self._window,
-            self.automatic_masks,
-            self.open_cache(),
-        )
-
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
         """Return the indices of the structures that have voxels in at least one mask."""
         cases = cast("Sequence[_CaseSample]", samples)
         return {
-            k for own in cases for k, name in enumerate(own.decoder.patterns) if name in own.present
+            k
+            for own in cases
+            for k, name in enumerate(own.decoder.reader.patterns)
+            if name in own.present
         }
 
     def _read_metadata(self, sample: Sample) -> VolumeMetadata:
@@ -391,7 +385,7 @@ class Volumes(VolumeSource):
         found = []
         for index, case in enumerate(listing.cases):
             with finder.notes.skip_on_error("cases", file=case.image):
-                _check_names(case, tuple(decoder.patterns))
+                _check_names(case, tuple(decoder.reader.patterns))
                 if listing.labels:  # a wrong path in a table is E301
                     check_has_mask(case)
                 if files := find_files(case, finder):
@@ -401,7 +395,7 @@ class Volumes(VolumeSource):
             decoder if self.is_resampled else decoder.reader, volumes
         )
         # A structure is known in a case if it has a mask there or is declared complete.
-        complete = {*self.complete, *_find_complete(listing, decoder.patterns)}
+        complete = {*self.complete, *_find_complete(listing, decoder.reader.patterns)}
         cases: dict[int, _ListedCase] = {}
         results: list[VolumeMetadata | DataError] = []
         for k, ((index, case, files), facts) in enumerate(zip(found, decoded, strict=True)):
@@ -411,8 +405,8 @@ class Volumes(VolumeSource):
             # A structure with only an automatic mask is present, so it must not count as absent.
             automatic = facts.account.get(VoxelOutcome.AUTOMATIC.name, {})
             known = {*facts.boxes, *complete.difference(automatic)}
-            known &= set(case.structures or decoder.patterns)
-            contoured = tuple(name for name in decoder.patterns if name in known)
+            known &= set(case.structures or decoder.reader.patterns)
+            contoured = tuple(name for name in decoder.reader.patterns if name in known)
             cases[k] = _ListedCase(index, case, files, facts, contoured)
             make_error = _make_automatic_error if automatic else _make_no_structure_error
             results.append(facts.volume if known else make_error(case.where))

@@ -338,24 +338,17 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
     original voxels, for scoring.
 
     Attributes:
-        patterns, labels, automatic_masks: see `CaseReader`
+        reader: the first step of decoding, which reads the files
         spacing: voxel spacing of the training grid in mm
         window: (centre, width) in HU. Borders that are black under this window are cropped.
         cache: the cache that may hold the entries of `reader`
     """
 
-    patterns: Mapping[str, str]
-    labels: Mapping[str, tuple[int, ...]]
+    reader: CaseReader
     spacing: tuple[float, float, float]
     window: Window
-    automatic_masks: bool = False
     cache: DecodeCache = field(default=DecodeCache(), repr=False)
     types: ClassVar[tuple[type, ...]] = CaseReader.types
-
-    @property
-    def reader(self) -> CaseReader:
-        """The first step of decoding, which reads the files."""
-        return CaseReader(self.patterns, self.labels, self.automatic_masks)
 
     def load_original(
         self, item: VolumeFiles, rescan: Rescanner | None = None
@@ -374,7 +367,9 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         original = self.load_original(item, rescan)
         hu = original.arrays["image"]
         geometry = original.facts.volume.geometry
-        found = FoundStructures(self.patterns, geometry.shape, item.where, get_regions(original))
+        found = FoundStructures(
+            self.reader.patterns, geometry.shape, item.where, get_regions(original)
+        )
         # The crop must not depend on the masks, because `predict` has no masks.
         box = find_network_box(hu, item, self.window)
         grid = choose_grid(geometry, box, self.spacing)
@@ -400,7 +395,9 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         A structure in `contoured` that has no mask gets an empty region.
         """
         known = dict.fromkeys(contoured, join_regions([])) | get_regions(decoded)
-        regions = {k: known[name] for k, name in enumerate(self.patterns, 1) if name in known}
+        regions = {
+            k: known[name] for k, name in enumerate(self.reader.patterns, 1) if name in known
+        }
         return OriginalMasks(regions, decoded.facts.volume.geometry, decoded.facts.grid)
 
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.accounts import LOSSES, VoxelOutcome
-from p2pftl.data.volumes.case_reader import CaseDecoder, find_case_files
+from p2pftl.data.volumes.case_reader import CaseDecoder, CaseReader, find_case_files
 from p2pftl.data.volumes.cases import list_cases
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.learning.tasks.segmentation.metrics import compute_segmentation_metrics
@@ -124,7 +124,9 @@ def check_account(drawing: Drawing, root: Path) -> None:
     finder = VolumeFinder("refuse")
     files = find_case_files(list_cases(str(root), None, finder.notes).cases[0], finder)
     assert files
-    decoder = CaseDecoder(patterns, {}, drawing.spacing, (40, 400))
+    decoder = CaseDecoder(
+        CaseReader(patterns, {}, automatic_masks=False), drawing.spacing, (40, 400)
+    )
     decoded = decoder.decode(files)
     original = decoder.get_original_masks(decoded, patterns)
     truth, restored = (
