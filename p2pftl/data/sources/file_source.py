@@ -14,7 +14,6 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.class_names import unify_spellings
 from p2pftl.data.cohort import Catalogue, SiteSource
 from p2pftl.data.dicom.folder import COPY
 from p2pftl.data.files import is_stray_file
@@ -111,7 +110,9 @@ class FileSource(SiteSource):
         if classes is None:
             # The spellings that the other patients prefer must not relabel an item.
             copies = replace(listing, items=[*map(replace, listing.items)])
-            notes.findings += unify_label_spellings(copies.items, self, listing.unit)
+            notes.findings += unify_label_spellings(
+                copies.items, self.get_declared_classes(), listing.unit
+            )
             classes = self.get_declared_classes() or copies.assign_labels(self)
         kept = set()
         for own in by_patient.group_by_key(listing):
@@ -133,10 +134,7 @@ class FileSource(SiteSource):
         """Label one patient's items and resolve their conflicts. The notes are only written."""
         notes = own.notes
         if own.classes is None and not self.targets:
-            names = [item.class_name for item in own.items]
-            names, _ = unify_spellings(names, [""] * len(names), classes, own.unit)
-            for item, name in zip(own.items, names, strict=True):
-                item.class_name = name
+            unify_label_spellings(own.items, classes, own.unit)
             declared = drop_undeclared_classes(own.items, self, notes, own.unit)
             own.items = [item for item in declared if item.class_name in classes]
             for item in own.items:
@@ -163,7 +161,9 @@ class FileSource(SiteSource):
                 sites=listing.sites,
             )
         if listing.classes is None:
-            notes.findings += unify_label_spellings(listing.items, self, listing.unit)
+            notes.findings += unify_label_spellings(
+                listing.items, self.get_declared_classes(), listing.unit
+            )
             listing.items = drop_undeclared_classes(listing.items, self, notes, listing.unit)
         keys = [item.patient for item in listing.items]
         keys = merge_linked_patient_keys(keys, [item.dicom_patient for item in listing.items])

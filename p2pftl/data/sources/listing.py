@@ -149,17 +149,15 @@ class Listing:
 
 
 def unify_label_spellings(
-    items: Sequence[ListedItem], source: SiteSource, unit: str
+    items: Sequence[ListedItem], classes: Sequence[str], unit: str
 ) -> tuple[DataWarning, ...]:
     """Unify the spelling of the items' class names in place, and return the warnings.
 
-    `unit` is a plural noun such as "slices".
+    The spellings in `classes` are preferred. `unit` is a plural noun such as "slices".
     """
-    if source.targets:
-        return ()
     names = [item.class_name for item in items]
     sites = [item.row.scanner for item in items]
-    names, warnings = unify_spellings(names, sites, source.get_declared_classes(), unit)
+    names, warnings = unify_spellings(names, sites, classes, unit)
     for item, name in zip(items, names, strict=True):
         item.class_name = name
     return warnings
