@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -49,19 +49,17 @@ def is_box_table(boxes: str) -> bool:
 def read_slice_annotations(
     boxes: str,
     root: str,
-    wanted: Container[BoxKey] | None = None,
     notes: WarningCollector | None = None,
     list_files: _Lister = list_files_and_zip_members,
 ) -> dict[BoxKey, AnnotatedImage]:
     """Read the boxes of the slices in `root` with `read_box_table`, or from Pascal VOC files."""
     if is_box_table(boxes):
         return read_box_table(boxes, root, notes)
-    return read_voc_slice_annotations(boxes, wanted, list_files)
+    return read_voc_slice_annotations(boxes, list_files)
 
 
 def read_voc_slice_annotations(
     folder: str,
-    wanted: Container[BoxKey] | None = None,
     list_files: _Lister = list_files_and_zip_members,
 ) -> dict[BoxKey, AnnotatedImage]:
     """Read the Pascal VOC files in `folder`, and return those that have a box or an `error`.
@@ -69,7 +67,6 @@ def read_voc_slice_annotations(
     The `file` of each result is the annotation file.
 
     Args:
-        wanted: keys of the files to open; None for all
         list_files: lists the folder, such as `SiteSource.list_files`
 
     Raises:
@@ -87,8 +84,6 @@ def read_voc_slice_annotations(
             )
             fix = "count frames from 1, as DICOM does, in the names of all files"
             raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
-        if wanted is not None and key not in wanted:
-            continue
         try:
             annotation = replace(read_voc_file(path, where), file=path)
             if key in boxed and boxed[key].boxes != annotation.boxes:

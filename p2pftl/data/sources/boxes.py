@@ -27,8 +27,6 @@ from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import (
     get_slice_annotation,
-    list_annotation_lookup_keys,
-    read_slice_annotations,
 )
 from p2pftl.data.findings import (
     SkipReason,
@@ -123,7 +121,7 @@ class _BoxListing(Listing):
 
 
 @dataclass(frozen=True)
-class DicomBoxes(DicomSource):
+class DicomBoxes(DicomSource, FileSource):
     """CT slices in DICOM files with lesion boxes in a table or in Pascal VOC files.
 
     A slice without a box has no lesion.
@@ -151,14 +149,23 @@ class DicomBoxes(DicomSource):
     def get_declared_classes(self) -> tuple[str, ...]:
         return self._slices.get_declared_classes()
 
-    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """List the CT slices under `path`, and validate their boxes.
+    def find_items(self) -> Listing:
+        """List the CT slices under `path` with their boxes.
 
         Raises:
             DataError: E301..E327, E333
         """
-        catalogue = self._slices.list_samples(scanners, seed)
-        boxes = self._read_boxes(catalogue.samples, self._read_headers(catalogue.samples))
+        listing = self._slices.find_items()
+        for item, entry in listing.entries.items():
+            annotation = get_slice_annotation(listing.boxed, entry.header, entry.file.path)
+            boxes = _place_slice_boxes(annotation, entry.header, self.size)
+            item.make_sample = partial(_SliceSample, boxes=boxes)
+        return listing
+
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
+        """List the CT slices, and add their boxes to the warnings and the checksum."""
+        catalogue = super().list_samples(scanners, seed)
+        boxes = [sample.boxes for sample in cast("Sequence[_SliceSample]", catalogue.samples)]
         warnings = summarize_skip_reasons(
             (why for own in boxes for why in own.doubts), len(boxes), "slices"
         )
@@ -166,9 +173,7 @@ class DicomBoxes(DicomSource):
         contents = [
             (catalogue.checksum, own.found.tolist(), *own.ignored.tolist()) for own in boxes
         ]
-        pairs = zip(catalogue.samples, boxes, strict=True)
-        samples = tuple(_SliceSample(**vars(sample), boxes=own) for sample, own in pairs)
-        return replace(catalogue, samples=samples, checksum=hash_samples(samples, contents))
+        return replace(catalogue, checksum=hash_samples(catalogue.samples, contents))
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] int16 HU.
@@ -192,20 +197,6 @@ class DicomBoxes(DicomSource):
             spacings=spacings,
             placements=() if self.block else placements,  # blocks cut the scans into pieces
         )
-
-    def _read_boxes(
-        self, samples: Sequence[Sample], headers: Sequence[SliceHeader]
-    ) -> list[_SliceBoxes]:
-        """Return the boxes of each slice, in pixels of the resampled slice."""
-        slices = [(header, sample.file) for header, sample in zip(headers, samples, strict=True)]
-        wanted = {
-            key for header, file in slices for key in list_annotation_lookup_keys(header, file)
-        }
-        annotations = read_slice_annotations(self.boxes, self.path, wanted, None, self.list_files)
-        return [
-            _place_slice_boxes(get_slice_annotation(annotations, header, file), header, self.size)
-            for header, file in slices
-        ]
 
     @property
     def _slices(self) -> Dicom:

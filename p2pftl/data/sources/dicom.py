@@ -110,7 +110,7 @@ class Dicom(DicomSource, FileSource):
         by_boxes = self.label == "boxes" or (self.boxes and not self.label and not self.manifest)
         return super().get_declared_classes() or (LESION_CLASSES if by_boxes else ())
 
-    def find_items(self) -> Listing:
+    def find_items(self) -> SliceListing:
         """List the CT slices under `path`, validating their headers and pixels.
 
         Raises:
@@ -135,9 +135,7 @@ class Dicom(DicomSource, FileSource):
         files = reader.list_dicom_files(self.path, manifest)
         boxed: _Annotations = {}
         if label == "boxes":
-            boxed = read_slice_annotations(
-                self.boxes or "", self.path, None, notes, self.list_files
-            )
+            boxed = read_slice_annotations(self.boxes or "", self.path, notes, self.list_files)
         # Read the headers, select the series, and decode their pixels.
         slices = reader.read_headers(files)
         slices.sort(key=_IDS)  # so that file names do not decide which duplicate is kept
@@ -149,7 +147,7 @@ class Dicom(DicomSource, FileSource):
         # Assign labels and patients.
         slices = _drop_slices_with_faulty_boxes(slices, boxed, notes)
         entries = dict(self._list_items(label, slices, manifest, boxed, notes))
-        return _SliceListing(
+        return SliceListing(
             [*entries],
             notes,
             "slices",
@@ -261,7 +259,7 @@ class Dicom(DicomSource, FileSource):
 
 
 @dataclass(repr=False, eq=False, kw_only=True)
-class _SliceListing(Listing):
+class SliceListing(Listing):
     """The slices of a DICOM folder with their headers, and the table and boxes that name them."""
 
     source: Dicom
