@@ -17,7 +17,6 @@ from annotated_types import Ge, Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.annotations import AnnotatedImage
-from p2pftl.data.bags import group_rows
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Cohort, Sample, Window
 from p2pftl.data.dicom.box_table import BoxKey
@@ -45,6 +44,7 @@ from p2pftl.data.findings import (
     WarningCollector,
     summarize_skip_reasons,
 )
+from p2pftl.data.grouping import group_by
 from p2pftl.data.manifest import Manifest, check_has_table, read_manifest
 from p2pftl.data.slice_geometry import compute_letterbox_placement, find_plane
 from p2pftl.data.sources.file_source import FileSource
@@ -54,7 +54,6 @@ from p2pftl.data.sources.listing import (
     ListedItem,
     Listing,
 )
-from p2pftl.data.stored_scan import Rescanner
 
 LESION_CLASSES = ("no lesion", "lesion")
 _IDS = attrgetter("header.patient", "header.study", "header.series", "header.instance")
@@ -106,16 +105,12 @@ class Dicom(DicomSource, FileSource):
     block: Annotated[int, Ge(1)] | None = None
     window: Window = (-550.0, 1500.0)
 
-    @property
-    def data_path(self) -> str | None:
-        return self.path or self.manifest
-
     def get_declared_classes(self) -> tuple[str, ...]:
         """Return the declared targets or classes, or the lesion classes for box labels."""
         by_boxes = self.label == "boxes" or (self.boxes and not self.label and not self.manifest)
         return super().get_declared_classes() or (LESION_CLASSES if by_boxes else ())
 
-    def find_items(self) -> Listing:
+    def find_items(self) -> SliceListing:
         """List the CT slices under `path`, validating their headers and pixels.
 
         Raises:
@@ -140,9 +135,7 @@ class Dicom(DicomSource, FileSource):
         files = reader.list_dicom_files(self.path, manifest)
         boxed: _Annotations = {}
         if label == "boxes":
-            boxed = read_slice_annotations(
-                self.boxes or "", self.path, None, notes, self.list_files
-            )
+            boxed = read_slice_annotations(self.boxes or "", self.path, notes, self.list_files)
         # Read the headers, select the series, and decode their pixels.
         slices = reader.read_headers(files)
         slices.sort(key=_IDS)  # so that file names do not decide which duplicate is kept
@@ -154,7 +147,7 @@ class Dicom(DicomSource, FileSource):
         # Assign labels and patients.
         slices = _drop_slices_with_faulty_boxes(slices, boxed, notes)
         entries = dict(self._list_items(label, slices, manifest, boxed, notes))
-        return _SliceListing(
+        return SliceListing(
             [*entries],
             notes,
             "slices",
@@ -178,9 +171,7 @@ class Dicom(DicomSource, FileSource):
             DataError: E3xx if a file has changed since `list_samples` checked it
         """
         # Group the samples by file, so that a multi-frame file is loaded only once.
-        rows_by_file: dict[tuple[str, Rescanner | None], list[int]] = defaultdict(list)
-        for row, sample in enumerate(samples):
-            rows_by_file[sample.file, sample.rescan].append(row)
+        rows_by_file = group_by(range(len(samples)), lambda k: (samples[k].file, samples[k].rescan))
         files = [
             ListedFile(
                 Path(file), f"{self.path}: slice {rows[0] + 1} of the {len(samples)} asked for"
@@ -268,7 +259,7 @@ class Dicom(DicomSource, FileSource):
 
 
 @dataclass(repr=False, eq=False, kw_only=True)
-class _SliceListing(Listing):
+class SliceListing(Listing):
     """The slices of a DICOM folder with their headers, and the table and boxes that name them."""
 
     source: Dicom
@@ -337,7 +328,7 @@ def _choose_series_by_patient(
     slices: Sequence[ListedSlice], reader: FolderReader
 ) -> list[ListedSlice]:
     """Apply the series filter to each patient alone, even if two have the same study UID."""
-    patients = ([slices[row] for row in rows] for rows in group_rows(map(_get_own_key, slices)))
+    patients = group_by(slices, _get_own_key).values()
     chosen = [entry for own in patients for entry in reader.choose_series(own)]
     return sorted(chosen, key=_IDS)
 
