@@ -13,6 +13,7 @@ from PIL import Image
 
 from p2pftl.data.boxes import BoxCohort, label_images
 from p2pftl.data.sources.boxes import CocoBoxes
+from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.reporting.results.evaluation.detections import ScoredDetections
 from studies import covid_xray
@@ -130,7 +131,9 @@ def test_detection_benchmarks_use_same_settings_as_generated_default_config(
     scenario: str, boxes: str, real_data: Path, tmp_path: Path
 ) -> None:
     labels = real_data / boxes
-    written = write_starter_scenario(str(tmp_path / "starter"), data=labels.parent, labels=labels)
+    written = write_starter_scenario(
+        str(tmp_path / "starter"), labels.parent, ImportOptions(labels=labels)
+    )
     starter = yaml.safe_load(written.path.read_text())
     study = yaml.safe_load((HOME / scenario).read_text())
     for key in ("rounds", "topology", "task", "model", "method", "training", "compute"):
