@@ -8,6 +8,7 @@ import pytest
 from p2pftl.core.errors import DataError
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.recognition import import_folder
+from p2pftl.importing.starter.template import write_starter_scenario
 from tests.support.data.ct_volume import make_volume
 from tests.support.data.imports import import_source
 from tests.support.data.layouts import make_noise, write_file
@@ -97,3 +98,12 @@ def test_class_folders_win_over_the_masks_of_a_few_volumes(tmp_path, task, use):
         if k < 3:
             write_volume(tmp_path / f"masks/study_{k}_mask.nii.gz", np.uint8(labels))
     assert import_folder(tmp_path, ImportOptions(task)).use == use
+
+
+def test_error_of_the_trial_names_the_data_and_no_temporary_table(tmp_path):
+    for k in range(4):
+        write_volume(tmp_path / f"data/p{k}/t1.nii.gz", make_volume(k)[0])
+    (tmp_path / "data/labels.csv").write_text("file,label\np0,a\np1,b\np2,a\np3,b")
+    with pytest.raises(DataError, match="E301") as raised:
+        write_starter_scenario(str(tmp_path / "s"), tmp_path / "data")
+    assert raised.value.where == str(tmp_path / "data")

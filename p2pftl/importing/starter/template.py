@@ -115,7 +115,12 @@ def write_starter_scenario(
         with tempfile.TemporaryDirectory() as folder:
             trial = _Trial(Path(folder, path.name), Path(folder, case_file.name))
             write_cases(imported, trial.case_file, options)
-            study, starter = trial.run(study, sheet, has_chosen_classes)
+            try:
+                study, starter = trial.run(study, sheet, has_chosen_classes)
+            except DataError as error:
+                if error.where.startswith(folder):  # the user cannot open the trial's table
+                    error.where = str(data)
+                raise
     is_relative = not data.expanduser().is_absolute()
     text = format_scenario(study, Path(case_file.name), path.parent if is_relative else None)
     write_cases(imported, case_file, options)
