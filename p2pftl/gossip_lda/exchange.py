@@ -47,6 +47,7 @@ from p2pftl.gossip_lda.record_store import Key, SignedRecord
 from p2pftl.gossip_lda.replication import KINDS, REPLICATION_TYPES, Replica, ReplicationState
 from p2pftl.learning.lda.class_statistics import choose_temperature
 from p2pftl.twin import io
+from p2pftl.twin.absence import Role
 from p2pftl.twin.checkpoint import EMPTY_VECTOR
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.twin import NO_PAYLOAD, Twin
@@ -78,6 +79,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         absent: the twins whose record missed a deadline, and from which none has come since
     """
 
+    relays: ClassVar[bool] = True
     replies_at_once: ClassVar[bool] = True
     state_types = (RecordExchangeState, SliceSelector, *REPLICATION_TYPES)
 
@@ -124,10 +126,10 @@ class RecordExchange(Exchange[RecordExchangeState]):
         # The ledger may fix the first key slices, so wait for a shared head if possible.
         can_select = self.selector.heads or self._is_last_round() or not current.degree
         for part, estimator in self._list_estimators().items():
-            if current.withheld:  # an earlier version stays valid
+            if current.role is Role.SITS_OUT:  # an earlier version stays valid
                 if (twin.name, part) not in self.store.records or twin.get_data().retracts:
                     self.replica.publish(now, part, EMPTY_VECTOR)
-            elif current.receives_only or (part == KEY_STATISTICS and not can_select):
+            elif not current.role.sends_model or (part == KEY_STATISTICS and not can_select):
                 self.replica.publish(now, part, EMPTY_VECTOR)
             else:
                 own = estimator.statistics.record
@@ -163,7 +165,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         current = self.twin.get_round()
         if not current.degree:  # a twin without partners has not called `share`
             self.publish_statistics(now)
-        if current.late:  # the twin has skipped to a later round, which has no timer yet
+        if current.is_late:  # the twin has skipped to a later round, which has no timer yet
             self.twin.emit(io.SetTimer(max(now, current.closes), io.Deadline(current.number)))
         # Only its neighbours can tell a slow twin from an absent one, so it gets a last chance.
         if current.number + 1 >= self.twin.settings.rounds:
@@ -231,7 +233,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
     def measure_losses(self) -> dict[int, Vector]:
         """Return the twin's held-out losses for each part in which its own record is used."""
         # While the twin withholds new studies, its record does not describe its current images.
-        if self.twin.get_round().withheld:
+        if self.twin.get_round().role is Role.SITS_OUT:
             return {}
         losses = {}
         for part, estimator in self._list_estimators().items():

@@ -185,7 +185,7 @@ def find_releasable_images(twin: Twin) -> RowMask:
     """Return a mask of the training images whose statistics a twin may share now."""
     learner = cast(LdaLearner, twin.task)
     cohort = learner.base.cohort("train", twin.get_data())
-    if twin.get_round().sends_nothing or not len(cohort):
+    if not twin.get_round().role.sends_model or not len(cohort):
         return np.zeros(len(cohort), np.bool_)
     unreleased = twin.ledger.mask_unreleased_images(cohort)
     return get_estimator(twin).select_images_to_release(cohort, unreleased)

@@ -1,4 +1,19 @@
-"""The rule for absent twins, which is the same under every method, simulated and live.
+"""A twin's role in each round, which is the same under every method, simulated and live.
+
+    role         trains              sends       ends the round with
+    -----------  ------------------  ----------  ---------------------------------------------------
+    CONTRIBUTES  yes                 its model   the merge of its own and the received models
+    RESENDS      no, see rule 3      its model   the merge of its own and the received models
+    LISTENS      if it takes part    a header    the merge of its own and the received models
+    CATCHES_UP   unless absent       a header    the current model of its peers in place of its own
+    SITS_OUT     unless absent       a header    its own model
+
+The header tells the partners not to wait. A model from the cloud replaces the twin's own in every
+role except SITS_OUT. An `Exchange` is called only to send a model and to merge, so it need not know
+the roles. One that `relays` the values of other twins is called in every role.
+
+A twin begins each round as a contributor. A `Cause` then moves it down this list, and never up. The
+table `ROLES` below has all causes, and only `AbsenceRule` applies them, by these four rules:
 
 1. **A twin that is behind takes the current model before it contributes.** A twin is *behind* if
    the others have merged rounds that its model lacks. Averaging that model would undo their
@@ -41,12 +56,61 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
+from enum import IntEnum, StrEnum, auto
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges
+from p2pftl.core import events
+from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges, scatter_ranges
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.messages import MessageHeader
+
+if TYPE_CHECKING:
+    from p2pftl.twin.twin import Twin
+
+
+class Role(IntEnum):
+    """A twin's part in a round. Of two roles that apply, the later one counts."""
+
+    CONTRIBUTES = auto()
+    RESENDS = auto()
+    LISTENS = auto()
+    CATCHES_UP = auto()
+    SITS_OUT = auto()
+
+    @property
+    def sends_model(self) -> bool:
+        """Whether the twin's messages carry its parameters."""
+        return self <= Role.RESENDS
+
+    @property
+    def merges(self) -> bool:
+        """Whether the twin merges the received models with its own."""
+        return self <= Role.LISTENS
+
+
+class Cause(StrEnum):
+    """The reason for a twin's role."""
+
+    PRESENT = auto()
+    SLOW = auto()
+    NO_UPDATE = auto()
+    BEHIND = auto()
+    RETURNING = auto()
+    ABSENT = auto()
+    QUARANTINED = auto()
+
+
+ROLES = {
+    Cause.PRESENT: Role.CONTRIBUTES,
+    Cause.SLOW: Role.RESENDS,  # its last training missed the deadline, and is in no mean yet
+    Cause.NO_UPDATE: Role.LISTENS,  # it is held out or not sampled, or has nothing for a secure sum
+    Cause.BEHIND: Role.CATCHES_UP,  # it has missed rounds, which it may learn only after sending
+    Cause.RETURNING: Role.CATCHES_UP,  # this is the last mean before its scripted absence ends
+    Cause.ABSENT: Role.SITS_OUT,  # the scenario scripts its absence by round
+    Cause.QUARANTINED: Role.SITS_OUT,  # its scanner is not trusted
+}
 
 SILENT_DEADLINES = 2
 """Deadlines after which a silent sender is absent. During one, it may be waiting for another."""
@@ -57,29 +121,160 @@ ASYNCHRONOUS_TRIES = 2
 NO_REPLY = -1
 
 
-def prepares_return(settings: ProtocolSettings, twin: str, round: int) -> bool:
-    """Return whether `round` has the last mean before a twin's scripted absence ends."""
-    for later in range(round + 1, settings.rounds):
-        if not settings.is_absent(twin, later):
-            return True
-        if has_mean(settings, later):
+class AbsenceRule:
+    """Give one twin its role in each round, and keep its `Attendance` up to date."""
+
+    def __init__(self, twin: Twin) -> None:
+        self._twin = twin
+
+    def apply(self, cause: Cause) -> None:
+        """Give the twin the role of `cause` for this round, unless it has a later one."""
+        current = self._twin.get_round()
+        if ROLES[cause] > current.role:
+            current.cause = cause
+
+    def start_round(self, *, has_update: bool) -> None:
+        """Choose the role before training, and record any rounds that the twin has skipped."""
+        twin = self._twin
+        settings = twin.settings
+        current = twin.get_round()
+        skipped = current.number - twin.completed
+        if skipped or not has_update or not settings.has_exchange(current.number):
+            twin.attendance.late_training = None
+        if settings.is_absent(twin.name, current.number):
+            self.apply(Cause.RETURNING if self._prepares_return(current.number) else Cause.ABSENT)
+        elif not has_update:
+            self.apply(Cause.NO_UPDATE)
+        elif late := twin.attendance.late_training:
+            self.apply(Cause.SLOW)
+            current.head_start = late.seconds
+        # Among changing partners, a twin that is merely slow often skips one round.
+        if skipped > 1 or (twin.topology.static and settings.partners.is_fixed):
+            self._fall_behind(skipped)
+
+    def finish_training(self, t: float, start: Vector) -> None:
+        """Add the last round's late training to the model, or note that this one may be late.
+
+        Args:
+            start: the n shared parameters before this round's training, [n]
+        """
+        twin = self._twin
+        current = twin.get_round()
+        attendance = twin.attendance
+        seconds = t - current.started_at
+        is_slow = current.has_trained and can_be_late(twin.settings, seconds)
+        if late := attendance.late_training:
+            attendance.late_training = None
+            current.has_trained = True
+            if twin.settings.aggregator.merges:  # otherwise the model still holds the training
+                values = late.rebase(twin.vector, twin.task.layout)
+                twin.set_vector(scatter_ranges(twin.vector, late.ranges, values))
+            twin.emit(events.TrainingCarriedOver(t=t, twin=twin.name, round=current.number))
+        elif is_slow and not attendance.was_offline:
+            trained = twin.shared_model.vector
+            attendance.late_training = LateTraining(twin.shared_ranges, start, trained, seconds)
+        if attendance.is_behind and current.has_trained:
+            self.apply(Cause.BEHIND)
+
+    def join_late(self, round: int) -> None:
+        """Continue in `round`, which the partners have reached or closed without the twin."""
+        twin = self._twin
+        current = twin.get_round()
+        is_outdated = round > current.number or twin.attendance.late_training is not None
+        # An exchange that relays gives every twin the same result, whatever its own model.
+        if is_outdated and not twin.exchange.relays:
+            self.apply(Cause.BEHIND)
+        current.number = round
+        current.is_late = True
+
+    def record_cloud_model(self, number: int) -> None:
+        """Record that the twin has taken the model in the cloud's message `number`."""
+        attendance = self._twin.attendance
+        if attendance.cloud_misses:
+            self.apply(Cause.BEHIND)
+        attendance.cloud_reply = number
+        attendance.cloud_misses = 0
+
+    def finish_round(self, received: int, *, is_left_out: bool) -> None:
+        """Record whether the twin has the current model; see `Twin.finish_round`."""
+        twin = self._twin
+        current = twin.get_round()
+        attendance = twin.attendance
+        has_model = received > 0 or current.takes_cloud_model
+        attendance.cloud_misses += current.upload_number >= 0 and not current.takes_cloud_model
+        if not is_left_out:
+            attendance.late_training = None
+        if (current.is_late or is_left_out) and has_model:
+            attendance.was_offline = False
+        has_asked = current.role is Role.CATCHES_UP
+        if twin.settings.is_absent(twin.name, current.number) and not has_model:
+            self._fall_behind(int(self._has_mean(current.number)))
+        elif current.role is Role.SITS_OUT:  # it has gone on training, so one try is enough
+            self._fall_behind(int(not attendance.is_behind))
+        elif current.is_late and not has_model:
+            self._fall_behind(current.number - twin.completed)
+        elif has_asked and (has_model or not self._is_passed_over(current.number)):
+            attendance.tries = 0 if has_model else max(0, attendance.tries - 1)
+
+    def record_downtime(self) -> None:
+        """Fall behind after an outage, unless peers can refuse an outdated update by its round."""
+        twin = self._twin
+        twin.attendance.was_offline = True
+        twin.attendance.late_training = None
+        if twin.settings.aggregator.requires_every_update or not twin.settings.pace.lockstep:
+            self._fall_behind(ASYNCHRONOUS_TRIES)
+
+    def _fall_behind(self, rounds: int) -> None:
+        """Record missed rounds. The current model comes one hop nearer with each try."""
+        twin = self._twin
+        if self._takes_peer_models:
+            limit = len(twin.settings.everyone) // 2
+            if not twin.settings.pace.lockstep:
+                limit = max(limit, ASYNCHRONOUS_TRIES)
+            twin.attendance.tries = min(twin.attendance.tries + rounds, limit)
+
+    @property
+    def _takes_peer_models(self) -> bool:
+        """Whether the twin catches up with its peers. The cloud knows by itself who is behind."""
+        settings = self._twin.settings
+        if settings.partners.chooses_none:
             return False
-    return False
+        if settings.exchange:
+            return bool(self._twin.shared_ranges)
+        return settings.pace.catch_up or not settings.pace.lockstep
+
+    def _prepares_return(self, round: int) -> bool:
+        """Return whether `round` has the last mean before the twin's scripted absence ends."""
+        settings = self._twin.settings
+        for later in range(round + 1, settings.rounds):
+            if not settings.is_absent(self._twin.name, later):
+                return bool(settings.cloud) or self._takes_peer_models
+            if self._has_mean(later):
+                return False
+        return False
+
+    def _has_mean(self, round: int) -> bool:
+        """Return whether the scenario lets any twin contribute to a common model in `round`."""
+        settings = self._twin.settings
+        if settings.cloud and (round + 1) % settings.cloud.every:
+            return False
+        return settings.has_exchange(round) and any(
+            settings.takes_part(name, round) for name in settings.everyone
+        )
+
+    def _is_passed_over(self, round: int) -> bool:
+        """Return whether the twin has neighbours, but none was drawn to send to it in `round`."""
+        twin = self._twin
+        if twin.settings.partners.is_fixed or not twin.settings.pace.lockstep:
+            return False
+        _, senders, _ = twin.find_partners(round)
+        return not senders and bool(twin.topology.in_neighbours(twin.name, round))
 
 
 def has_left(settings: ProtocolSettings, twin: str, round: int) -> bool:
     """Return whether a twin's scripted absence has begun by `round`, and never ends."""
     absences = settings.absent_rounds.get(twin, ())
     return any(start <= round and stop == math.inf for start, stop in absences)
-
-
-def has_mean(settings: ProtocolSettings, round: int) -> bool:
-    """Return whether the scenario lets any twin contribute to a common model in `round`."""
-    if settings.cloud and (round + 1) % settings.cloud.every:
-        return False
-    return settings.has_exchange(round) and any(
-        settings.takes_part(name, round) for name in settings.everyone
-    )
 
 
 def can_be_late(settings: ProtocolSettings, seconds: float) -> bool:
@@ -153,14 +348,6 @@ class Attendance:
     def awaits_cloud(self) -> bool:
         """Whether the twin waits for the cloud to return if its upload is lost."""
         return self.cloud_misses < SILENT_DEADLINES
-
-    def fall_behind(self, rounds: int, limit: int) -> None:
-        """Record missed rounds. The current model comes one hop nearer with each try."""
-        self.tries = min(self.tries + rounds, limit)
-
-    def finish_try(self, *, has_model: bool) -> None:
-        """Record the end of a round in which the twin asked for the current model."""
-        self.tries = 0 if has_model else max(0, self.tries - 1)
 
     def record_silence(self, senders: Iterable[str]) -> None:
         """Record that a deadline has passed without a message from each sender."""

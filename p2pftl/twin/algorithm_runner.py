@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from p2pftl.core.params import Vector
 from p2pftl.learning.interfaces import AlgorithmState, CurrentData, LocalTrainingResult, Task
+from p2pftl.twin.absence import Role
 from p2pftl.twin.checkpoint import ModelDelta
 from p2pftl.twin.messaging import RoundState
 from p2pftl.twin.settings import ProtocolSettings
@@ -104,10 +105,11 @@ class AlgorithmRunner:
         if not (has_changed and any(one.overrides("after_merge") for one in self._algorithms)):
             return
         stale_weight = None if twin.settings.pace.lockstep else self._stale_weight
+        has_trained_behind = current.has_trained and twin.attendance.is_behind
         session = self._open_session(
             current.number,
             twin.get_data(),
-            is_outdated=current.catches_up,
+            is_outdated=current.role is Role.CATCHES_UP or has_trained_behind,
             has_merged=has_merged,
             stale_weight=stale_weight,
         )

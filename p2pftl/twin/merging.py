@@ -110,7 +110,6 @@ def build_merged_event(
     name: str,
     current: RoundState,
     weights: Mapping[str, float],
-    reply: ReceivedUpdate | None,
     updates: Sequence[WeightedUpdate],
     left_out: Set[str],
 ) -> Merged:
@@ -119,10 +118,9 @@ def build_merged_event(
     Args:
         t: time of the merge, virtual s
         weights: weight of each merged sender
-        reply: the cloud's reply that replaced the shared parameters, or None
         left_out: peers whose message arrived but was not merged; they do not count as missing
     """
-    if reply:
+    if current.takes_cloud_model and (reply := current.cloud_reply):
         ages = [t - reply.header.sent_at]
         missing: tuple[str, ...] = ()
     else:

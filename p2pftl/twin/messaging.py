@@ -54,7 +54,8 @@ from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Ranges, Vector, scatter_ranges
 from p2pftl.learning.interfaces import CurrentData, Teacher
-from p2pftl.topology.graph import Topology
+from p2pftl.topology.graph import CLOUD, Topology
+from p2pftl.twin.absence import ROLES, Cause, Role
 from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd, SharedModel, WeightedUpdate
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate, keep_latest_updates
@@ -76,16 +77,12 @@ class RoundState:
         closes: deadline for messages of peers
         cloud_deadline: deadline for the cloud's reply, or -inf if no reply is expected
         upload_number: message number of the upload, see `make_message_number`
-        is_upload_lost: whether the upload was reported lost
         cloud_reply: the cloud's reply, None until it has arrived
         device_status: status of the device that this round's messages carry
-        withheld: whether the twin holds its update back, and merges none
-        receives_only: whether the twin sends no update but merges those it receives
-        late: whether the partners moved on without this twin. It then merges their updates although
-            they did not merge its update.
-        catches_up: whether the twin's model is outdated, so that the received models replace it
+        cause: the reason for the twin's `role`. Only `AbsenceRule` changes it.
+        is_late: whether the partners moved on without this twin, in any role. It then uses their
+            updates although they did not use its own.
         has_trained: whether local training has taken a step
-        is_left_out: whether the twin has taken a model that was merged without its training
         head_start: the seconds that the twin saves by sending its late training again. Its partners
             are still training meanwhile, so it waits longer for them.
     """
@@ -102,29 +99,30 @@ class RoundState:
     closes: float = 0.0
     cloud_deadline: float = -math.inf
     upload_number: int = -1
-    is_upload_lost: bool = False
     cloud_reply: ReceivedUpdate | None = None
     bytes_sent: int = 0
     training_samples: int = 0
     device_status: DeviceStatus = field(default_factory=DeviceStatus)
-    withheld: bool = False
-    receives_only: bool = False
-    late: bool = False
-    catches_up: bool = False
+    cause: Cause = Cause.PRESENT
+    is_late: bool = False
     has_trained: bool = False
-    is_left_out: bool = False
     head_start: float = 0.0
+
+    @property
+    def role(self) -> Role:
+        """The twin's part in this round; see `p2pftl.twin.absence`."""
+        return ROLES[self.cause]
 
     @property
     def takes_cloud_model(self) -> bool:
         """Whether the cloud has sent a model that the twin may adopt."""
         reply = self.cloud_reply
-        return reply is not None and not (reply.header.withheld or self.withheld)
+        return reply is not None and not reply.header.withheld and self.role is not Role.SITS_OUT
 
     @property
-    def sends_nothing(self) -> bool:
-        """Whether the twin's messages in this round carry no model parameters."""
-        return self.withheld or self.receives_only
+    def is_upload_lost(self) -> bool:
+        """Whether the twin's upload to the cloud was reported lost."""
+        return self.sent and self.upload_number >= 0 and CLOUD not in self.arrival_times
 
 
 @dataclass(frozen=True)
@@ -207,7 +205,8 @@ def make_round_header_template(
         mass: see `SharedModel`
     """
     device_status = current.device_status
-    if current.sends_nothing:
+    if not current.role.sends_model:
+        ranges = ()
         device_status = replace(device_status, quality=0.0)
     return MessageHeader(
         run=settings.run,
@@ -219,7 +218,7 @@ def make_round_header_template(
         seq=0,
         codec=type(settings.codecs[kind]).__name__,
         layout=layout,
-        ranges=() if current.sends_nothing else ranges,
+        ranges=ranges,
         samples=max(1, current.training_samples),
         # An attacker can raise the mass to the limit; beyond it, this twin would be refused.
         mass=min(float(mass), MAX_HEADER_NUMBER),
@@ -319,7 +318,7 @@ def is_ready_to_merge(
     if settings.is_closing_round(update.header.round) and current.number < update.header.round:
         return False
     if settings.aggregator.requires_every_update:
-        return not current.withheld
+        return current.role is not Role.SITS_OUT
     return not settings.pace.lockstep or update.header.round <= current.number
 
 
@@ -348,21 +347,20 @@ def weight_updates(
     uses_all = settings.aggregator.requires_every_update
     if not uses_all:
         updates = keep_latest_updates(updates)
-        if settings.pace.lockstep and not current.late:
+        if settings.pace.lockstep and not current.is_late:
             updates = [update for update in updates if is_edge_active(update, current)]
     # Reweight if partners are missing, or the twin would keep most of its own model.
     some_missing = settings.pace.catch_up and len(updates) < current.degree
-    unused = {
-        update.header.sender for update in updates if update.header.withheld or current.withheld
-    }
-    updates = [update for update in updates if not (update.header.withheld or current.withheld)]
+    sits_out = current.role is Role.SITS_OUT
+    unused = {update.header.sender for update in updates if update.header.withheld or sits_out}
+    updates = [update for update in updates if not (update.header.withheld or sits_out)]
     weighted = []
     for update in updates:
         header = update.header
         discount = 1.0 if uses_all else settings.pace.discount(current.number - header.round)
         if discount == 0.0:
             continue
-        if current.directed or current.late or some_missing:
+        if current.directed or current.is_late or some_missing:
             # Symmetry is given up here, so derive the weight from the number of updates received.
             own_degree = peer_degree = len(updates)
         else:

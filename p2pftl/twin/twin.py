@@ -22,7 +22,7 @@ nothing to wait for. One input leaves `Twin.phase` as it is, or causes one of th
     MERGING   Received, Deadline, MembersChanged  ->  IDLE
 
 `Stop` or `TimeUp` leads from every phase to RETIRED, which is final. `p2pftl.twin.absence`
-explains what happens when a twin misses rounds.
+lists the roles in which a twin leaves out some of these steps.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ import numpy as np
 from p2pftl.core import codes, events
 from p2pftl.core.errors import CheckpointError, MessageError
 from p2pftl.core.metrics import count_scored_images
-from p2pftl.core.params import Ranges, Vector, gather_ranges, scatter_ranges
+from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.learning.interfaces import (
     CurrentData,
     LastRoundAwareTask,
@@ -53,14 +53,7 @@ from p2pftl.learning.interfaces import (
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
-from p2pftl.twin.absence import (
-    ASYNCHRONOUS_TRIES,
-    Attendance,
-    LateTraining,
-    can_be_late,
-    has_mean,
-    prepares_return,
-)
+from p2pftl.twin.absence import AbsenceRule, Attendance, Cause, Role
 from p2pftl.twin.algorithm_runner import AlgorithmRunner
 from p2pftl.twin.checkpoint import (
     EMPTY_VECTOR,
@@ -88,6 +81,7 @@ from p2pftl.twin.messaging import (
     make_message_number,
     make_round_header_template,
 )
+from p2pftl.twin.model_merge import take_current_model
 from p2pftl.twin.privacy_budget import PrivacyBudget
 from p2pftl.twin.security.keys import ParticipantKeys
 from p2pftl.twin.settings import ProtocolSettings
@@ -167,6 +161,7 @@ class Twin:
         self.seq = 0
         self.last_merged: dict[str, int] = {}
         self.attendance = Attendance()
+        self.absence = AbsenceRule(self)
         self.current_round: RoundState | None = None
         self.started_training: StartedTraining | None = None
         self.retired = False
@@ -250,7 +245,7 @@ class Twin:
                     current.cloud_deadline = -math.inf
                 self._merge_if_ready(now)
             case io.WentOffline():
-                self._record_downtime()
+                self.absence.record_downtime()
             case io.TimeUp():
                 self._end_in_mid_run(now)
             case io.Stop():
@@ -292,7 +287,7 @@ class Twin:
 
     def _announce(self, t: float) -> None:
         if self.incarnation > 1:
-            self._record_downtime()
+            self.absence.record_downtime()
             number = self.completed
             self.emit(
                 events.Revived(t=t, twin=self.name, incarnation=self.incarnation, round=number)
@@ -316,14 +311,6 @@ class Twin:
         if not takes_part:
             work = replace(work, samples=0, available_samples=0, receive_only=True)
         training = StartedTraining(number, data, tuple(self.recent_teachers), self.shared_ranges)
-        if work.receive_only or number > self.completed or not self.settings.has_exchange(number):
-            self.attendance.late_training = None
-        late = self.attendance.late_training
-        has_samples = work.available_samples > 0 and late is None
-        self.started_training = training if has_samples else None
-        teachers = len({update.sender for update in training.teachers})
-        cost = self.settings.relative_training_cost(teachers)
-        self.emit(io.StartTraining(number, has_samples, 0 if late else work.samples, cost))
         self.recent_teachers = []
         self.change_shared_ranges(self.task.layout.ranges(work.shared))
         samples = self.algorithms.choose_merge_weight(work.available_samples)
@@ -334,10 +321,15 @@ class Twin:
             model_before=(self.model.ranges, self.model.values) if self.settings.duration else None,
             started_at=t,
             training_samples=samples,
-            receives_only=work.receive_only,
-            head_start=late.seconds if late else 0.0,
         )
-        self._start_attendance()
+        self.absence.start_round(has_update=not work.receive_only)
+        if self.current_round.role is Role.RESENDS:
+            work = replace(work, samples=0, available_samples=0)
+        has_samples = work.available_samples > 0
+        self.started_training = training if has_samples else None
+        teachers = len({update.sender for update in training.teachers})
+        cost = self.settings.relative_training_cost(teachers)
+        self.emit(io.StartTraining(number, has_samples, work.samples, cost))
         self.shared_model = replace(self.shared_model, samples=samples)
         self.attack_hooks.start_training(self.shared_model.vector)
 
@@ -349,10 +341,8 @@ class Twin:
         current = self.get_round()
         start = self.shared_model.vector
         self._apply_training(t, ended.outcome)
-        self._track_late_training(t, start)
+        self.absence.finish_training(t, start)
         self._update_device_status(t)
-        if self.attendance.is_behind and current.has_trained:
-            current.catches_up = current.receives_only = True
         receivers, senders, current.directed = self.find_partners(current.number)
         current.degree = len(receivers)
         current.sent_at = t
@@ -360,25 +350,29 @@ class Twin:
         current.closes += current.head_start
         if senders and self.settings.is_closing_round(current.number):
             current.closes = find_closing_deadline((), current, self.settings)
-        if receivers:
+        if self._shares_through_exchange():
             vector = self.attack_hooks.forge_outgoing_model(self.shared_model.vector)
             self.exchange.share(t, receivers, vector)
+        elif receivers:
+            self.send_update(t, receivers, NO_PAYLOAD, 0.0)
         if not self._unconfirmed:  # no partners, or an exchange with messages of its own only
             self._finish_sharing(t)
+
+    def _shares_through_exchange(self) -> bool:
+        current = self.get_round()
+        return current.degree > 0 and (current.role.sends_model or self.exchange.relays)
 
     def _confirm(self, t: float, receipt: io.Receipt) -> None:
         """Process a delivery receipt, and continue once all of the round's receipts are in."""
         receiver = self._unconfirmed.pop(receipt.number, None)
         if receiver is None:
             self.exchange.confirm(receipt)
-        elif self.phase is RoundPhase.RETIRED:
-            return
-        elif receiver == CLOUD:
-            self._finish_upload(t, is_delivered=receipt.delivered_at is not None)
-        else:
+        elif self.phase is not RoundPhase.RETIRED:
             if receipt.delivered_at is not None:
                 self.get_round().arrival_times[receiver] = receipt.delivered_at
-            if not self._unconfirmed:
+            if receiver == CLOUD:
+                self._finish_upload(t)
+            elif not self._unconfirmed:
                 self._finish_sharing(t)
 
     def _finish_sharing(self, t: float) -> None:
@@ -386,7 +380,8 @@ class Twin:
         current = self.get_round()
         cloud = self.settings.cloud
         receivers, senders, _ = self.find_partners(current.number)
-        self.exchange.finish_sharing(receivers)
+        if self._shares_through_exchange():
+            self.exchange.finish_sharing(receivers)
         # A partner whose message is in time here closes its round at most one deadline later.
         latest = current.closes + (current.closes - current.sent_at)
         if current.directed:
@@ -404,7 +399,7 @@ class Twin:
     def _upload_to_cloud(self, t: float, wait: float) -> None:
         current = self.get_round()
         payload = NO_PAYLOAD
-        if self.exchange.prepare_upload() and not current.sends_nothing:
+        if self.exchange.prepare_upload() and current.role.sends_model:
             vector = self.attack_hooks.forge_outgoing_model(self.shared_model.vector)
             payload = self.settings.codecs["upload"].encode(vector)
         header = self.build_header("upload", t, payload, 1.0)
@@ -417,10 +412,9 @@ class Twin:
         # Set the deadline now, because the reply may arrive before the receipt.
         current.cloud_deadline = t + current.head_start + wait
 
-    def _finish_upload(self, t: float, *, is_delivered: bool) -> None:
+    def _finish_upload(self, t: float) -> None:
         current = self.get_round()
-        current.is_upload_lost = not is_delivered
-        if not (is_delivered or current.cloud_reply):
+        if not (CLOUD in current.arrival_times or current.cloud_reply):
             self._shorten_cloud_wait(t)
         self._start_waiting(t)
 
@@ -501,7 +495,7 @@ class Twin:
         current.device_status = self.device_link.device_status
         reason = self.device_link.withholding_reason
         if reason:
-            current.withheld = True
+            self.absence.apply(Cause.QUARANTINED)
             current.device_status = replace(current.device_status, quality=0.0)
             self.emit(
                 events.UpdateWithheld(t=t, twin=self.name, round=current.number, reason=reason)
@@ -572,7 +566,26 @@ class Twin:
             if current.directed:
                 self.attendance.record_silence(current.expected_senders - heard)
             self.attack_hooks.start_merge()
+            self._merge(t)
+
+    def _merge(self, t: float) -> None:
+        """Let the exchange merge, unless the twin's role or the cloud decides its next model."""
+        current = self.get_round()
+        self._join_missed_round()
+        if self.exchange.relays or (current.role.merges and not current.takes_cloud_model):
             self.exchange.aggregate(t)
+        else:
+            take_current_model(self, t)
+
+    def _join_missed_round(self) -> None:
+        """Skip to the partners' round if their updates show that they have moved on."""
+        current = self.get_round()
+        if self.settings.pace.catch_up and not self.settings.aggregator.requires_every_update:
+            limit = self.find_round_limit(current.number, in_step=False)
+            is_slow = self.attendance.late_training is not None
+            missed = find_missed_round(self.mailbox.waiting, current, limit, is_slow=is_slow)
+            if missed is not None:
+                self.absence.join_late(missed)
 
     def _finish_model(self, t: float, round: int) -> None:
         """Let the task post-process the merged model, if the task supports that."""
@@ -664,90 +677,6 @@ class Twin:
                 self.current_round.bytes_sent += send.size
             self.emit(send)
         return number
-
-    # ------------------------------------------------------------------ absence
-
-    def _start_attendance(self) -> None:
-        """Apply a scripted absence to the new round, and record any rounds that were skipped."""
-        current = self.get_round()
-        settings = self.settings
-        if settings.is_absent(self.name, current.number):
-            can_return = bool(settings.cloud) or self._takes_peer_models
-            current.catches_up = can_return and prepares_return(settings, self.name, current.number)
-            current.withheld = not current.catches_up
-        skipped = current.number - self.completed
-        # Among changing partners, a twin that is merely slow often skips one round.
-        if skipped > 1 or (self.topology.static and settings.partners.is_fixed):
-            self._fall_behind(skipped)
-
-    def _track_late_training(self, t: float, start: Vector) -> None:
-        """Add the last round's late training to the model, or note that this one may be late."""
-        current = self.get_round()
-        attendance = self.attendance
-        if late := attendance.late_training:
-            attendance.late_training = None
-            current.has_trained = True
-            if self.settings.aggregator.merges:  # otherwise the model still holds the training
-                values = late.rebase(self.vector, self.task.layout)
-                self.set_vector(scatter_ranges(self.vector, late.ranges, values))
-            self.emit(events.TrainingCarriedOver(t=t, twin=self.name, round=current.number))
-            return
-        seconds = t - current.started_at
-        if (
-            current.has_trained
-            and can_be_late(self.settings, seconds)
-            and not attendance.was_offline
-        ):
-            trained = self.shared_model.vector
-            attendance.late_training = LateTraining(self.shared_ranges, start, trained, seconds)
-
-    def _finish_attendance(self, received: int) -> None:
-        """Record whether the twin has the current model, after merging `received` peers."""
-        current = self.get_round()
-        has_model = received > 0 or current.takes_cloud_model
-        if not current.is_left_out:
-            self.attendance.late_training = None
-        if (current.late or current.is_left_out) and has_model:
-            self.attendance.was_offline = False
-        if self.settings.is_absent(self.name, current.number) and not has_model:
-            self._fall_behind(int(has_mean(self.settings, current.number)))
-        elif current.withheld:  # it has gone on training, so one try is enough
-            self._fall_behind(int(not self.attendance.is_behind))
-        elif current.late and not has_model:
-            self._fall_behind(current.number - self.completed)
-        elif current.catches_up and (has_model or not self._is_passed_over(current.number)):
-            self.attendance.finish_try(has_model=has_model)
-
-    def _is_passed_over(self, round: int) -> bool:
-        """Return whether the twin has neighbours, but none was drawn to send to it in `round`."""
-        if self.settings.partners.is_fixed or not self.settings.pace.lockstep:
-            return False
-        _, senders, _ = self.find_partners(round)
-        return not senders and bool(self.topology.in_neighbours(self.name, round))
-
-    def _record_downtime(self) -> None:
-        """Fall behind after an outage, unless peers can refuse an outdated update by its round."""
-        self.attendance.was_offline = True
-        self.attendance.late_training = None
-        if self.settings.aggregator.requires_every_update or not self.settings.pace.lockstep:
-            self._fall_behind(ASYNCHRONOUS_TRIES)
-
-    def _fall_behind(self, rounds: int) -> None:
-        if self._takes_peer_models:
-            limit = len(self.settings.everyone) // 2
-            if not self.settings.pace.lockstep:
-                limit = max(limit, ASYNCHRONOUS_TRIES)
-            self.attendance.fall_behind(rounds, limit)
-
-    @property
-    def _takes_peer_models(self) -> bool:
-        """Whether the twin catches up with its peers. The cloud knows by itself who is behind."""
-        settings = self.settings
-        if settings.partners.chooses_none:
-            return False
-        if settings.exchange:
-            return bool(self.shared_ranges)
-        return settings.pace.catch_up or not settings.pace.lockstep
 
     def _follow_call(self, call: ReceivedUpdate) -> None:
         """Stop waiting for the reply to a lost upload, because the cloud has moved on."""
@@ -860,25 +789,22 @@ class Twin:
         return header
 
     def take_updates(self) -> list[ReceivedUpdate]:
-        """Take the updates to merge from the mailbox, skipping rounds if the twin lags behind."""
+        """Take the updates to merge from the mailbox."""
         current = self.get_round()
-        if self.settings.pace.catch_up and not self.settings.aggregator.requires_every_update:
-            limit = self.find_round_limit(current.number, in_step=False)
-            is_slow = self.attendance.late_training is not None
-            missed = find_missed_round(self.mailbox.waiting, current, limit, is_slow=is_slow)
-            if missed is not None:
-                current.catches_up |= missed > current.number
-                current.number = missed
-                current.late = True
         return self.mailbox.pop_updates(
             lambda update: is_ready_to_merge(update, current, self.settings)
         )
 
-    def finish_round(self, t: float, received: int) -> None:
-        """Finish the round, evaluate the model if due, and schedule the next round."""
+    def finish_round(self, t: float, received: int, *, is_left_out: bool = False) -> None:
+        """Finish the round, evaluate the model if due, and schedule the next round.
+
+        Args:
+            received: the number of peers whose models were merged
+            is_left_out: whether the twin has taken a mean that lacks its own training
+        """
         current = self.get_round()
-        self._finish_attendance(received)
         self.algorithms.finish_merge(received)
+        self.absence.finish_round(received, is_left_out=is_left_out)
         self._finish_model(t, current.number)
         done = current.number + 1
         if self.settings.ends_cycle(current.number) or done % self.settings.evaluate == 0:
@@ -894,7 +820,7 @@ class Twin:
         )
         pause = self.settings.round_seconds if done < self.settings.rounds else 0.0
         due = current.started_at + pause
-        if current.late or current.number > self.completed:
+        if current.is_late or current.number > self.completed:
             # Return to the common schedule, or the twin could miss its peers in every round.
             due = min(done * pause, t + pause)
         self.completed = done

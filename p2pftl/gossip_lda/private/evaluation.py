@@ -79,7 +79,7 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
             and self.has_value()
             and self._is_awaited()
             and twin.ledger.allows_release()
-            and not current.sends_nothing
+            and current.role.sends_model
             and not self.explain_invalid_sum(total)
         )
         cohort = self.learner.base.cohort(RELEASED_TEST, data)

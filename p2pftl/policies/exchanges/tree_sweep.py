@@ -80,6 +80,7 @@ from p2pftl.policies.exchanges.tree_parts import (
     Wave,
 )
 from p2pftl.twin import io
+from p2pftl.twin.absence import Role
 from p2pftl.twin.messaging import RoundState, make_round_header_template
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.transport.value_checks import MAX_VALUE
@@ -145,6 +146,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         served: name and incarnation of each neighbour that has been sent `result`
     """
 
+    relays: ClassVar[bool] = True
     replies_at_once: ClassVar[bool] = True
     state_types = (TreeExchangeState, TreeRoundState, TreeStatus, PartialMean)
 
@@ -200,7 +202,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         )
         # The parent would refuse the mean of a whole subtree with one diverged model in it.
         is_sound = np.abs(twin.shared_model.vector).max(initial=0.0) <= MAX_VALUE
-        own = own if is_sound and not current.sends_nothing else PartialMean()
+        own = own if is_sound and current.role.sends_model else PartialMean()
         self._begin(own, twin.shared_ranges, is_late=False)
         self.wake(now)
 
@@ -442,9 +444,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         if not ahead or any(self._has_my_mean(end) for end in self.ends.values()):
             return
         behind = {name: status for name in sweep.heard_at if (status := self._get_status(name))}
-        current = self.twin.get_round()
-        current.number = max(status.round for status in ahead)
-        current.late = True
+        self.twin.absence.join_late(max(status.round for status in ahead))
         # When a partition heals, only the twins at its border drop their outdated models. The twins
         # behind them keep theirs, so both sides are represented in the mean.
         _, _, last_mean = self.result
@@ -557,13 +557,11 @@ class TreeExchange(Exchange[TreeExchangeState]):
         sweep = self._get_sweep()
         current = self.twin.get_round()
         statuses = {name: self._get_status(name) for name in self._neighbours if name != sender}
-        weights = (
-            self._compute_neighbour_weights(mean, sender)
-            if number == current.number
-            else {sender or "": 1.0}
-        )
-        current.late |= number > current.number
-        current.number = number
+        if number == current.number:
+            weights = self._compute_neighbour_weights(mean, sender)
+        else:
+            weights = {sender or "": 1.0}
+            twin.absence.join_late(number)
         self.result = (number, wave, mean)
         self.served = set()
         self.sweep = None
@@ -573,16 +571,16 @@ class TreeExchange(Exchange[TreeExchangeState]):
                 self._reply_to_straggler(name, status)
             elif not status and name in sweep.told:  # it must not join a wave that has ended
                 self._send(name, (tree.OVER, number, wave, 0, PartialMean(mean.members)), TRIES)
-        if current.withheld or not mean.members:
+        if current.role is Role.SITS_OUT or not mean.members:
             self._end_round({})
             return
-        current.is_left_out = not mean.member_bitmask & (1 << self._index)
         twin.change_shared_ranges(self._find_ranges(number))
         twin.set_shared_model(replace(twin.shared_model, vector=mean.values))
         if weights and (ranges := twin.task.layout.ranges([MEMBER_COUNT])):
             count = np.array([mean.member_bitmask.bit_count()], np.float32)
             twin.set_vector(scatter_ranges(twin.vector, ranges, count))
-        self._end_round(weights, mean.members)
+        is_left_out = not mean.member_bitmask & (1 << self._index)
+        self._end_round(weights, mean.members, is_left_out=is_left_out)
 
     def _compute_neighbour_weights(self, mean: PartialMean, sender: str | None) -> dict[str, float]:
         """Return the fraction of the mean's samples that came through each neighbour."""
@@ -598,7 +596,9 @@ class TreeExchange(Exchange[TreeExchangeState]):
         total = sum(inside.values())
         return {name: size / total for name, size in inside.items() if name != self.twin.name}
 
-    def _end_round(self, weights: dict[str, float], members: bytes = b"") -> None:
+    def _end_round(
+        self, weights: dict[str, float], members: bytes = b"", *, is_left_out: bool = False
+    ) -> None:
         twin = self.twin
         now = self._now
         merged = events.Merged(
@@ -610,7 +610,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
             members=members,
         )
         twin.emit(merged)
-        twin.finish_round(now, len(weights))
+        twin.finish_round(now, len(weights), is_left_out=is_left_out)
 
     # ------------------------------------------------------------------ sending
 

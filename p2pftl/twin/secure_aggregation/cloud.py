@@ -34,11 +34,12 @@ from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Ranges, Vector, count_elements, gather_ranges
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin import io
+from p2pftl.twin.absence import Cause
 from p2pftl.twin.checkpoint import CloudCheckpoint, PeerCheckpoint
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.cloud_interfaces import Upload
-from p2pftl.twin.gossip import PlainExchange
 from p2pftl.twin.lasting_values import read_values
+from p2pftl.twin.model_merge import take_current_model
 from p2pftl.twin.secure_aggregation import wire
 from p2pftl.twin.secure_aggregation.contributor import (
     CONTRIBUTOR_TYPES,
@@ -72,6 +73,7 @@ class CloudSecureSum(Exchange[CloudSumState]):
         delivered: the roster for which the masked model was sent, or None if it was reported lost
     """
 
+    relays: ClassVar[bool] = True
     replies_at_once: ClassVar[bool] = True
     state_types = (CloudSumState, *CONTRIBUTOR_TYPES)
 
@@ -80,7 +82,6 @@ class CloudSecureSum(Exchange[CloudSumState]):
         self._summand = ModelSummand(twin)
         self.contributor = Contributor(twin, self._summand)
         self.delivered: Roster | None = None
-        self._plain = PlainExchange(twin)
         self._wire = SecureSumSerializer(twin.settings.everyone)
 
     def save_state(self) -> CloudSumState:
@@ -98,7 +99,8 @@ class CloudSecureSum(Exchange[CloudSumState]):
 
     def prepare_upload(self) -> bool:
         self.contributor.drop_expired_contribution()
-        self.twin.get_round().receives_only = not self.contributor.volunteer_for_round()
+        if not self.contributor.volunteer_for_round():
+            self.twin.absence.apply(Cause.NO_UPDATE)
         return False
 
     def check(self, update: ReceivedUpdate) -> None:
@@ -144,7 +146,7 @@ class CloudSecureSum(Exchange[CloudSumState]):
                     t=now, twin=twin.name, round=current.number, members=members
                 )
             )
-        self._plain.aggregate(now)
+        take_current_model(twin, now)
 
     def _stop_waiting(self, now: float, outcome: SecureSumOutcome) -> None:
         twin = self.twin

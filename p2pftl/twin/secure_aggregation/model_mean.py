@@ -23,6 +23,7 @@ from p2pftl.core.params import (
     scatter_ranges,
 )
 from p2pftl.learning.interfaces import CurrentData, PostprocessingTask
+from p2pftl.twin.absence import Role
 from p2pftl.twin.lasting_values import find_lasting_ranges
 from p2pftl.twin.secure_aggregation.contributor import SecureSumInput, Total
 from p2pftl.twin.secure_aggregation.masking import Roster, Values, fits_fixed_point
@@ -46,7 +47,7 @@ class ModelSummand(SecureSumInput):
         current = self.twin.get_round()
         vector = self.twin.shared_model.vector
         # An untrained model may have been in an earlier sum. Comparing the sums could reveal it.
-        if current.sends_nothing or current.late or not current.has_trained:
+        if not current.role.sends_model or current.is_late or not current.has_trained:
             return False
         # Statistics known to be zero would count towards `k` without hiding other sites' values.
         sums = vector[_find_sums(self.twin.task.layout, self.twin.shared_ranges)]
@@ -95,13 +96,12 @@ class ModelSummand(SecureSumInput):
     def apply_sums_to_model(self, now: float, totals: tuple[Total, ...]) -> dict[str, float]:
         twin = self.twin
         current = self.twin.get_round()
-        if not totals or totals[0].roster.round != current.number or current.withheld:
+        if not totals or totals[0].roster.round != current.number or current.role is Role.SITS_OUT:
             return {}
         names = totals[0].roster.names
         values = totals[0].values
         twin.change_shared_ranges(self._find_ranges(current.number))
         twin.set_shared_model(replace(twin.shared_model, vector=values[:-TAIL]))
-        current.is_left_out = twin.name not in names
         own = 0.0
         if twin.name in names:
             own = current.training_samples / max(float(values[-TAIL]), 1.0)

@@ -173,6 +173,7 @@ class TreeSum(Exchange[TreeSumState]):
             which the neighbour asked
     """
 
+    relays: ClassVar[bool] = True
     replies_at_once: ClassVar[bool] = True
     state_types = (
         TreeSumState, SumRound, TreeSumAttempt, TreeSumStatus, SubtreeAvailability,
@@ -397,9 +398,9 @@ class TreeSum(Exchange[TreeSumState]):
         state = self._get_round()
         current = self.twin.get_round()
         if total.roster == state.attempt.roster or total.roster.round >= current.number:
-            current.late |= total.roster.round > current.number
-            current.number = max(current.number, total.roster.round)
             state.outcome = SecureSumOutcome()
+        if total.roster.round > current.number:
+            twin.absence.join_late(total.roster.round)
         members = len(total.roster.members)
         twin.emit(
             events.SecureSumCompleted(
@@ -578,9 +579,7 @@ class TreeSum(Exchange[TreeSumState]):
             if number < status.round <= limit and twin.settings.has_exchange(status.round)
         ]
         if ahead:
-            current = twin.get_round()
-            current.number = max(ahead)
-            current.late = True
+            twin.absence.join_late(max(ahead))
             self._begin()
 
     def _choose_wave(self) -> None:
@@ -763,7 +762,10 @@ class TreeSum(Exchange[TreeSumState]):
             self.contributor.abandon_sum(state.attempt.roster)
         if self._is_abort(outcome, number):
             twin.emit(outcome.describe_abort(now, twin.name, number))
-        twin.finish_round(now, self._apply_totals(now, number))
+        received = self._apply_totals(now, number)
+        has_mean = received > 0 and not self.summand.is_cumulative
+        is_left_out = has_mean and twin.name not in self.contributor.state.totals[0].roster.names
+        twin.finish_round(now, received, is_left_out=is_left_out)
 
     def conclude(self, now: float) -> None:
         if self.summand.is_cumulative and self.twin.completed:

@@ -1,0 +1,156 @@
+"""Merge the models that a twin has received, or take them in place of its own model."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from p2pftl.core import events
+from p2pftl.core.params import Vector, gather_ranges, weighted_sum
+from p2pftl.topology.graph import CLOUD
+from p2pftl.twin.absence import NO_REPLY
+from p2pftl.twin.interfaces import WeightedUpdate
+from p2pftl.twin.merging import (
+    align_update_to_shared_parameters,
+    build_merged_event,
+    filter_anomalous_updates,
+    find_merge_round,
+)
+from p2pftl.twin.messaging import make_message_number, weight_updates
+from p2pftl.twin.transport.mailbox import ReceivedUpdate
+
+if TYPE_CHECKING:
+    from p2pftl.twin.twin import Twin
+
+
+def take_current_model(twin: Twin, now: float) -> None:
+    """End a round with the cloud's model, or else with that of the peers.
+
+    A twin that sits out has neither, and so keeps its own model.
+    """
+    merge = ModelMerge(twin, now, twin.take_updates())
+    merge.filter_updates()
+    current = twin.get_round()
+    if current.takes_cloud_model and (reply := current.cloud_reply):
+        merge.take_cloud_model(reply)
+        is_left_out = reply.header.counted_round < reply.header.round
+        merge.finish(len(merge.updates), is_left_out=is_left_out)
+    elif merge.updates and merge.take_peer_model():
+        merge.finish(len(merge.updates), is_left_out=True)
+    else:
+        merge.finish(0)
+
+
+class ModelMerge:
+    """The steps by which one round's messages change a twin's shared parameters.
+
+    Attributes:
+        updates: the models that the twin may use, with their mixing weights
+    """
+
+    def __init__(self, twin: Twin, now: float, messages: list[ReceivedUpdate]) -> None:
+        self._twin = twin
+        self._now = now
+        self._messages = messages
+        self._aggregator = twin.settings.aggregator
+        self._weights: dict[str, float] = {}
+        current = twin.get_round()
+        self.updates, self._unused = weight_updates(
+            messages, current, twin.settings, now, self._align_update
+        )
+        twin.last_merged.update({update.sender: current.number for update in self.updates})
+
+    def filter_updates(self) -> None:
+        """Drop and report the updates that the update filter rejects."""
+        twin = self._twin
+        offered = self.updates
+        if not (twin.settings.update_filter and offered):
+            return
+        reasons = filter_anomalous_updates(
+            offered,
+            twin.settings,
+            twin.task.layout,
+            twin.shared_ranges,
+            twin.shared_model.vector,
+            gather_ranges(twin.model.initial, twin.shared_ranges),
+        )
+        self.updates = []
+        for update, reason in zip(offered, reasons, strict=True):
+            if reason:
+                twin.emit(
+                    events.UpdateRefused(
+                        t=self._now,
+                        twin=twin.name,
+                        sender=update.sender,
+                        round=update.round,
+                        reason=reason,
+                    )
+                )
+            else:
+                self.updates.append(update)
+        refused = {one.sender for one in offered} - {one.sender for one in self.updates}
+        self._unused |= refused
+        # Each model that the filter refused counts as one of the attackers that the rule expects.
+        self._aggregator = self._aggregator.discount_attackers(len(refused))
+
+    def aggregate(self, updates: list[WeightedUpdate]) -> None:
+        """Merge `updates` into the twin's model with the scenario's aggregator."""
+        twin = self._twin
+        if updates:
+            twin.shared_model, self._weights = self._aggregator.merge(twin.shared_model, updates)
+
+    def take_cloud_model(self, reply: ReceivedUpdate) -> None:
+        """Replace the twin's model by the cloud's, mixed with the neighbours that it lacks."""
+        twin = self._twin
+        twin.shared_model = replace(twin.shared_model, vector=self._align_update(reply))
+        is_in_touch = twin.attendance.current_cloud_reply != NO_REPLY
+        if is_in_touch and not twin.settings.cloud_overrules_gossip:
+            # The cloud's model already holds the training of all other neighbours.
+            headers = (message.header for message in self._messages)
+            cut_off = {header.sender for header in headers if header.reply_to == NO_REPLY}
+            self.aggregate([update for update in self.updates if update.sender in cut_off])
+        self._weights = {CLOUD: max(0.0, 1.0 - sum(self._weights.values())), **self._weights}
+        number = make_message_number(reply.header.incarnation, reply.header.seq)
+        twin.absence.record_cloud_model(number)
+
+    def take_peer_model(self) -> bool:
+        """Replace the twin's outdated model by its peers'. Return False if the rule refuses."""
+        twin = self._twin
+        aggregator = self._aggregator
+        twin.shared_model, self._weights = aggregator.catch_up(twin.shared_model, self.updates)
+        if aggregator.is_mean or aggregator.requires_every_update:
+            # Push-sum also delivers the updates of earlier rounds.
+            newest = max(update.round for update in self.updates)
+            latest = {
+                update.sender: update.model.vector
+                for update in self.updates
+                if update.round == newest or not twin.settings.pace.lockstep
+            }
+            self._weights = dict.fromkeys(latest, 1 / len(latest))
+            mean = weighted_sum(list(latest.values()), list(self._weights.values()))
+            twin.shared_model = replace(twin.shared_model, vector=mean)
+        return any(self._weights.values()) or not aggregator.merges
+
+    def finish(self, received: int, *, is_left_out: bool = False) -> None:
+        """Install and report the result, and end the round; see `Twin.finish_round`."""
+        twin = self._twin
+        now = self._now
+        current = twin.get_round()
+        reply = current.cloud_reply
+        if (reply is None or reply.header.is_call) and current.cloud_deadline > -math.inf:
+            twin.emit(events.CloudMissed(t=now, twin=twin.name, round=current.number))
+        current.number = find_merge_round(current.number, reply, twin.settings)
+        if twin.settings.knowledge:
+            twin.recent_teachers = self.updates
+        ages = ((self._weights.get(one.sender, 0.0), one.staleness) for one in self.updates)
+        twin.algorithms.record_staleness(now, ages)
+        twin.set_shared_model(twin.shared_model)
+        twin.emit(
+            build_merged_event(now, twin.name, current, self._weights, self.updates, self._unused)
+        )
+        twin.finish_round(now, received, is_left_out=is_left_out)
+
+    def _align_update(self, update: ReceivedUpdate) -> Vector:
+        twin = self._twin
+        return align_update_to_shared_parameters(update, twin.shared_ranges, twin.vector)
