@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from p2pftl.core.params import Vector
 from p2pftl.twin.model_merge import ModelMerge
+from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import Exchange
 
@@ -37,7 +38,10 @@ class PlainExchange(Exchange[None]):
         )
 
     def aggregate(self, now: float) -> None:
-        merge = ModelMerge(self.twin, now, self.twin.take_updates())
+        merge = ModelMerge(self.twin, now, self.twin.take_messages())
         merge.filter_updates()
         merge.aggregate(merge.updates)
         merge.finish(len(merge.updates))
+
+    def read_model(self, update: ReceivedUpdate, own: Vector) -> Vector | None:
+        return update.payload.values

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from p2pftl.core import events
 from p2pftl.core.params import Vector, gather_ranges, weighted_sum
 from p2pftl.topology.graph import CLOUD
-from p2pftl.twin.absence import NO_REPLY
-from p2pftl.twin.interfaces import WeightedUpdate
+from p2pftl.twin.absence import NO_REPLY, Role
+from p2pftl.twin.interfaces import DecodedPayload, WeightedUpdate
 from p2pftl.twin.merging import (
     align_update_to_shared_parameters,
     build_merged_event,
@@ -29,7 +30,7 @@ def take_current_model(twin: Twin, now: float) -> None:
 
     A twin that sits out has neither, and so keeps its own model.
     """
-    merge = ModelMerge(twin, now, twin.take_updates())
+    merge = ModelMerge(twin, now, [*_read_models(twin, now)])
     merge.filter_updates()
     current = twin.get_round()
     if current.takes_cloud_model and (reply := current.cloud_reply):
@@ -40,6 +41,25 @@ def take_current_model(twin: Twin, now: float) -> None:
         merge.finish(len(merge.updates), is_left_out=True)
     else:
         merge.finish(0)
+
+
+def _read_models(twin: Twin, now: float) -> Iterator[ReceivedUpdate]:
+    """Yield the round's messages with the model that the exchange finds in each."""
+    current = twin.get_round()
+    for message in twin.take_messages():
+        own = gather_ranges(twin.vector, message.header.ranges)
+        if message.header.withheld or current.role is Role.SITS_OUT:
+            yield message
+        elif (model := twin.exchange.read_model(message, own)) is not None:
+            yield replace(message, payload=DecodedPayload(model))
+        else:
+            reason = (
+                "it cannot catch up from an update that holds no model. Define"
+                f" {type(twin.exchange).__name__}.read_model"
+            )
+            twin.emit(
+                events.MergeRejected(t=now, twin=twin.name, round=current.number, reason=reason)
+            )
 
 
 class ModelMerge:

@@ -789,7 +789,18 @@ class Twin:
         return header
 
     def take_updates(self) -> list[ReceivedUpdate]:
-        """Take the updates to merge from the mailbox."""
+        """Take the updates of the partners that contribute to this round, sorted by sender."""
+        number = self.get_round().number
+        uses_all = self.settings.aggregator.requires_every_update
+        return [
+            update
+            for update in self.take_messages()
+            if not update.header.withheld
+            and (uses_all or self.settings.pace.discount(number - update.header.round))
+        ]
+
+    def take_messages(self) -> list[ReceivedUpdate]:
+        """Take all updates that are due, including outdated ones and those with only a header."""
         current = self.get_round()
         return self.mailbox.pop_updates(
             lambda update: is_ready_to_merge(update, current, self.settings)

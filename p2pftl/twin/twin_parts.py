@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar, Generic, Protocol, TypeVar
 
+import numpy as np
 import numpy.typing as npt
 
 from p2pftl.core.events import Event
@@ -20,6 +21,11 @@ State = TypeVar("State")
 
 class Exchange(ABC, Generic[State]):
     """Base class of the protocols by which a twin sends its model and aggregates others.
+
+    An exchange need not know about absence. `share` is called only if the twin has a current model
+    to send, and `aggregate` only if it has one to merge into. `Twin.take_updates` leaves out the
+    partners that do not contribute. A returning twin takes the mean of the models that `read_model`
+    finds in its partners' updates. See `p2pftl.twin.absence`, and examples/own_exchange.py.
 
     `State` is the type of the protocol's checkpoint state. It may combine numbers, strings, bytes,
     None, NumPy arrays, tuples, lists, sets, dictionaries and dataclasses.
@@ -61,6 +67,17 @@ class Exchange(ABC, Generic[State]):
     def needs_another_round(self) -> bool:
         """Whether the twin must go on after its last planned round."""
         return False
+
+    def read_model(self, update: ReceivedUpdate, own: Vector) -> Vector | None:
+        """Return the shared parameters [P] in an update for a twin that catches up, or None.
+
+        The default is the decoded payload, if it has the shape and at least half the norm of the
+        twin's outdated parameters `own` [P]. Gradients and differences are therefore not taken for
+        a model. Override this method if the updates hold the model in another form.
+        """
+        values = update.payload.values
+        is_model = values.shape == own.shape and 2 * np.linalg.norm(values) >= np.linalg.norm(own)
+        return values if is_model else None
 
     def finish_sharing(self, receivers: tuple[str, ...]) -> None:
         """Run once every message sent by `share` has been reported as delivered or lost."""
