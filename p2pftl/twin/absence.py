@@ -45,6 +45,8 @@ neighbours for that as for any other merge, or one attacker could capture a retu
 Without a cloud, both sides of a partition go on training, and neither has the one current model.
 They are averaged when it heals, except for the twins that must skip rounds at the border.
 
+A twin that is offline, as in an outage in seconds, runs no rounds and so has no role.
+
 A twin that a scenario makes absent by round stays connected. It takes the last mean before its
 return, and so contributes again in exactly the scripted round.
 
@@ -111,6 +113,7 @@ ROLES = {
     Cause.ABSENT: Role.SITS_OUT,  # the scenario scripts its absence by round
     Cause.QUARANTINED: Role.SITS_OUT,  # its scanner is not trusted
 }
+SCRIPTED_ABSENCES = (Cause.ABSENT, Cause.RETURNING)
 
 SILENT_DEADLINES = 2
 """Deadlines after which a silent sender is absent. During one, it may be waiting for another."""
@@ -122,16 +125,34 @@ NO_REPLY = -1
 
 
 class AbsenceRule:
-    """Give one twin its role in each round, and keep its `Attendance` up to date."""
+    """Give one twin its role in each round, and keep its `Attendance` up to date.
+
+    Attributes:
+        reported: the cause in the twin's last `RoleChanged` event
+    """
 
     def __init__(self, twin: Twin) -> None:
         self._twin = twin
+        self.reported = Cause.PRESENT
 
     def apply(self, cause: Cause) -> None:
         """Give the twin the role of `cause` for this round, unless it has a later one."""
         current = self._twin.get_round()
         if ROLES[cause] > current.role:
             current.cause = cause
+
+    def report_role(self, t: float) -> None:
+        """Emit `RoleChanged` if the role or its cause is new."""
+        twin = self._twin
+        current = twin.get_round()
+        if current.cause != self.reported:
+            self.reported = current.cause
+            role = current.role.name.lower()
+            twin.emit(
+                events.RoleChanged(
+                    t=t, twin=twin.name, round=current.number, role=role, cause=str(current.cause)
+                )
+            )
 
     def start_round(self, *, has_update: bool) -> None:
         """Choose the role before training, and record any rounds that the twin has skipped."""
@@ -148,6 +169,9 @@ class AbsenceRule:
         elif late := twin.attendance.late_training:
             self.apply(Cause.SLOW)
             current.head_start = late.seconds
+        # Other roles are reported after the training, when all causes so far are known.
+        if current.cause in SCRIPTED_ABSENCES or self.reported in SCRIPTED_ABSENCES:
+            self.report_role(current.started_at)
         # Among changing partners, a twin that is merely slow often skips one round.
         if skipped > 1 or (twin.topology.static and settings.partners.is_fixed):
             self._fall_behind(skipped)

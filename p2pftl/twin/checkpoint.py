@@ -25,7 +25,7 @@ from p2pftl.core.params import (
 )
 from p2pftl.core.utils.state_codec import join_byte_chunks, pack_state, unpack_state
 from p2pftl.learning.interfaces import AlgorithmState, CurrentData, OptimizerState
-from p2pftl.twin.absence import Attendance, CloudAttendance, LateTraining
+from p2pftl.twin.absence import Attendance, Cause, CloudAttendance, LateTraining
 from p2pftl.twin.cloud_interfaces import CoordinatorMemory
 from p2pftl.twin.interfaces import (
     AggregatorState,
@@ -246,6 +246,7 @@ class TwinCheckpoint:
         shared_model: the shared parameters. The vector is left empty if `state` has the same
             values.
         started_training: the local training in progress, without its data
+        reported_cause: see `AbsenceRule`
         seq: number of messages sent in this incarnation
         last_merged: round in which each peer's update was merged last
         exchange: see `Exchange.save_state`
@@ -257,6 +258,7 @@ class TwinCheckpoint:
     started_training: StartedTraining | None
     current_round: RoundState | None
     recent_teachers: list[WeightedUpdate]
+    reported_cause: Cause
     retired: bool
     seq: int
     last_merged: dict[str, int]

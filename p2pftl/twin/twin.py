@@ -431,6 +431,7 @@ class Twin:
     def _start_waiting(self, t: float) -> None:
         current = self.get_round()
         current.sent = True
+        self.absence.report_role(t)
         for deadline in (current.closes, current.cloud_deadline):
             if deadline > t:
                 self.emit(io.SetTimer(deadline, io.Deadline(current.number)))
@@ -814,6 +815,7 @@ class Twin:
             is_left_out: whether the twin has taken a mean that lacks its own training
         """
         current = self.get_round()
+        self.absence.report_role(t)
         self.algorithms.finish_merge(received)
         self.absence.finish_round(received, is_left_out=is_left_out)
         self._finish_model(t, current.number)
@@ -874,6 +876,7 @@ class Twin:
             started_training=started and replace(started, data=CurrentData()),
             current_round=self.current_round,
             recent_teachers=self.recent_teachers,
+            reported_cause=self.absence.reported,
             retired=self.retired,
             seq=self.seq,
             last_merged=self.last_merged,
@@ -899,6 +902,7 @@ class Twin:
             self.shared_model = replace(shared, vector=self.shared_model.vector)
         self.current_round = saved.current_round
         self.recent_teachers = saved.recent_teachers
+        self.absence.reported = saved.reported_cause
         self.retired = saved.retired
         self.seq = saved.seq
         self.last_merged = saved.last_merged

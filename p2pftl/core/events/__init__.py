@@ -32,6 +32,7 @@ from p2pftl.core.events.exchange import UpdateRefused as UpdateRefused
 from p2pftl.core.events.learning import MergeRejected as MergeRejected
 from p2pftl.core.events.learning import PredictionsRecorded as PredictionsRecorded
 from p2pftl.core.events.learning import PrivacySpent as PrivacySpent
+from p2pftl.core.events.learning import RoleChanged as RoleChanged
 from p2pftl.core.events.learning import RoundDone as RoundDone
 from p2pftl.core.events.learning import Scored as Scored
 from p2pftl.core.events.learning import TrainingCarriedOver as TrainingCarriedOver
@@ -75,6 +76,8 @@ def pack_event(event: Event) -> bytes:
 
 def serialize_for_run_hash(event: Event, packed: bytes) -> bytes:
     """Return the serialised fields of an event that count towards the hash of the run."""
+    if isinstance(event, RoleChanged):
+        return b""
     names = _DIGEST_FIELDS[type(event)]
     return packed if names == _FIELDS[type(event)] else _pack_fields(event, names)
 

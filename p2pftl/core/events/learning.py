@@ -66,6 +66,23 @@ class MergeRejected(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
+class RoleChanged(Event):
+    """A twin has another role than before; see `p2pftl.twin.absence`.
+
+    A twin starts and restarts as a contributor. The other events already determine the role, so
+    this one does not count towards the digest of the run.
+
+    Attributes:
+        role: contributes, resends, listens, catches_up or sits_out
+        cause: present, slow, no_update, behind, returning, absent or quarantined
+    """
+
+    round: int
+    role: str
+    cause: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class TrainingCarriedOver(Event):
     """A slow twin added its late training to the current model, instead of training again."""
 

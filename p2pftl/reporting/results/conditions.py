@@ -58,6 +58,7 @@ def _name_condition(row: ParticipantStatus, state: RunState) -> str:
         ("failed", row.lost or (row.crashed and not row.is_crash_scripted)),
         ("left", row.has_left),
         ("absent" if state.is_live else OFFLINE, row.crashed or row.open_outages > 0),
+        (OFFLINE, row.is_absent_by_round),
         ("not joined", row.not_joined or is_unseen),
         ("quarantined", lifecycle == "quarantined"),
         ("out of service", lifecycle in OUT_OF_SERVICE),

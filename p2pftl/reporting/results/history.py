@@ -15,7 +15,6 @@ from typing import Any
 from p2pftl.core import events
 from p2pftl.core.events import Event
 from p2pftl.reporting.results.conditions import ConditionLog
-from p2pftl.reporting.results.missed_rounds import is_absent
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners import device_history
 from p2pftl.reporting.results.scanners.device_history import DeviceHistory
@@ -300,9 +299,7 @@ class RunHistory:
 
     def _add_round_end(self, event: events.RoundDone) -> None:
         ends = self.round_ends[event.twin]
-        number = event.round + 1
-        incidents = self.last_state.facts.round_incidents
-        if any(is_absent(incident, event.twin, number, number) for incident in incidents):
+        if self.last_state.get_participant(event.twin).is_absent_by_round:
             start = ends[-1] if ends else 0.0
             self.absent_times.setdefault(event.twin, []).append((start, event.t))
         ends.append(event.t)

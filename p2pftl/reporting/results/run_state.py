@@ -35,6 +35,7 @@ from p2pftl.reporting.results.validation import (
     diagnose_validation_scores,
 )
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
+from p2pftl.twin.absence import SCRIPTED_ABSENCES, Cause
 
 # Duplicate, stale and late messages are normal in a network, so they are counted but not announced.
 UNANNOUNCED_REFUSALS = frozenset(
@@ -69,6 +70,7 @@ class ParticipantStatus:
         name: its name; "cloud" for the cloud
         scanner: description of its scanner, "" if unknown
         activity: "training", "waiting" or "merged"
+        role_cause: the reason for its current role, see `events.RoleChanged`
         has_left: whether a scripted incident took it out of the run
         is_crash_scripted: whether the scenario ordered its last crash
         has_scripted_fault: whether a scripted incident has changed its scanner
@@ -95,6 +97,7 @@ class ParticipantStatus:
     name: str
     scanner: str = ""
     activity: str = "waiting"
+    role_cause: str = Cause.PRESENT
     open_outages: int = 0
     has_left: bool = False
     not_joined: bool = False
@@ -127,6 +130,11 @@ class ParticipantStatus:
     tested_after: int | None = None
 
     @property
+    def is_absent_by_round(self) -> bool:
+        """Whether the twin is within an absence that the scenario scripts by round."""
+        return self.role_cause in SCRIPTED_ABSENCES
+
+    @property
     def state(self) -> str:
         """A short label for the participant's state, the most serious if several apply."""
         states = (
@@ -137,6 +145,8 @@ class ParticipantStatus:
             ("crashed", self.crashed),
             ("absent" if self.site else "down", self.open_outages > 0),
             ("not yet", self.not_joined),
+            ("absent", self.is_absent_by_round),
+            ("catching up", self.role_cause == Cause.BEHIND and self.activity != "training"),
         )
         return next((word for word, holds in states if holds), self.activity)
 
@@ -576,6 +586,17 @@ class RunState:
         row.activity = "waiting"
         row.loss = event.loss
 
+    def _on_role_changed(self, event: events.RoleChanged) -> None:
+        row = self.get_participant(event.twin)
+        was_absent = row.is_absent_by_round
+        row.role_cause = event.cause
+        if row.is_absent_by_round and not was_absent:
+            self._add_note(
+                event.t, "scripted", f"{row.name} is absent from round {event.round + 1}"
+            )
+        elif was_absent and not row.is_absent_by_round:
+            self._add_note(event.t, "good", f"{row.name} is back in round {event.round + 1}")
+
     def _on_privacy_spent(self, event: events.PrivacySpent) -> None:
         last = self.privacy_spent.get(event.twin)
         self.privacy_spent[event.twin] = event
@@ -774,6 +795,7 @@ class RunState:
     def _on_restarted(self, event: events.Revived) -> None:
         row = self.get_participant(event.twin)
         row.crashed = False
+        row.role_cause = Cause.PRESENT
         row.incarnation = event.incarnation
         # The twin resumes from a checkpoint, so discard the results of later rounds.
         row.best_scores = [best for best in row.best_scores if best.round < event.round]
@@ -877,6 +899,7 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.TwinReady: RunState._on_twin_ready,
     events.TrainingStarted: RunState._on_training_started,
     events.TrainingFinished: RunState._on_training_finished,
+    events.RoleChanged: RunState._on_role_changed,
     events.MergeRejected: RunState._on_merge_rejected,
     events.TrainingRejected: RunState._on_training_rejected,
     events.PrivacySpent: RunState._on_privacy_spent,

@@ -29,7 +29,7 @@ from p2pftl.core.utils.resources import reduce_garbage_collection
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.cpu_slots import CpuSlots
 from p2pftl.simulation.event_queue import MessageInTransit, StepResult
-from p2pftl.simulation.ray.actor_log import log_events, open_actor_log
+from p2pftl.simulation.ray.actor_log import SimulationLog, log_events, open_actor_log
 from p2pftl.simulation.ray.reports import (
     ActorFailure,
     ActorLocation,
@@ -128,6 +128,7 @@ class WorkerActor:
         self._names = names
         reduce_garbage_collection()
         open_actor_log()
+        self._log = SimulationLog()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         context = ray.get_runtime_context()
         self._cpu_slots = CpuSlots(
@@ -222,6 +223,7 @@ class WorkerActor:
                 else:
                     steps = worker.load_checkpoint(names, checkpoint.paths)
                 staged.write_states(staged.pop_pending_states())
+                self._log.start(names, build_participant.simulated_network)
                 for step in steps:
                     log_events(step.name, step.events)
                 return steps
@@ -252,6 +254,7 @@ class WorkerActor:
                     self._worker = Worker(build_participant, self._store, SHORT_TRAINING_TIME)
                 worker = self._worker
             worker.add_private_keys(private_keys)
+            self._log.start([name], build_participant.simulated_network, since=at)
             return _catch_errors(name, lambda: worker.restart_participant(name, incarnation, at))
 
         return self._run_in_worker(act)
@@ -423,7 +426,7 @@ class WorkerActor:
                     self._outbox.incoming = []
                 worker.enqueue_messages(incoming)
                 step = worker.advance(name, until)
-                log_events(name, step.events)
+                self._log.log_step(step, until)
                 if step.done:  # save the final model before reporting that the twin is done
                     with self._change:
                         self._outbox.reported_states |= self._store.pop_pending_states()

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import json
 import math
-from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.reporting.report.figures.exchange import place_participants
 from p2pftl.reporting.results.conditions import (
-    OFFLINE,
     ONLINE,
     UNPLANNED_CONDITIONS,
     Changes,
@@ -90,13 +88,8 @@ class _ReplayBuilder:
         return math.ceil(t / self.run.history.end_time * STEPS * 100) / 100
 
     def _describe_node(self, name: str) -> Mapping[str, object]:
-        history = self.run.history
-        log = history.condition_log
-        absences = history.absent_times.get(name, [])
-        conditions = _add_absences(log.conditions.get(name, []), absences)
-        if absences and absences[-1][1] == history.round_ends[name][-1]:  # it never came back
-            conditions = [change for change in conditions if change[0] < absences[-1][1]]
-            conditions.append((absences[-1][1], OFFLINE))
+        log = self.run.history.condition_log
+        conditions = [(0.0, ONLINE), *log.conditions.get(name, [])]
         return {
             "name": name,
             "place": [round(value, 3) for value in self.places[name]],
@@ -165,13 +158,3 @@ class _ReplayBuilder:
             if span.kind in LINK_LABELS and len(self.indices.keys() & span.twins) == 2
         ]
         return self._sample(incidents, MAX_LINKS, "incidents of links")
-
-
-def _add_absences(changes: Changes[str], absences: Sequence[tuple[float, float]]) -> Changes[str]:
-    """Mark the rounds that a twin sits out as offline. They have no events of their own."""
-    changes = [(0.0, ONLINE), *changes]
-    for start, end in absences:
-        last = bisect_right([t for t, _ in changes], end) - 1
-        earlier = [(t, condition) for t, condition in changes if t < start]
-        changes = [*earlier, (start, OFFLINE), (end, changes[last][1]), *changes[last + 1 :]]
-    return changes

@@ -37,6 +37,7 @@ STATE_STYLES = {
     "idle": ("○", "dim"),
     "alone": ("▲", "yellow"),
     "absent": ("▼", "yellow"),
+    "catching up": ("▲", "cyan"),
     "not heard": ("?", "yellow"),
     "disk full": ("✖", "bold red"),
     "vacant": ("·", "dim"),
@@ -55,7 +56,7 @@ LIFECYCLE_STYLES = {  # lifecycle of a scanner -> (word, colour)
 }
 HEALTH_BARS = ("calibration", "noise", "uniformity", "tube", "data_freshness")
 SITES_TITLE = "learnt from"
-TROUBLE_ORDER = {"lost": 0, "crashed": 1, "down": 2, "left": 3, "not yet": 4}
+TROUBLE_ORDER = {"lost": 0, "crashed": 1, "down": 2, "absent": 2, "left": 3, "not yet": 4}
 
 
 class TwinTable:
