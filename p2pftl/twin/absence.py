@@ -280,7 +280,7 @@ class AbsenceRule:
     def _has_mean(self, round: int) -> bool:
         """Return whether the scenario lets any twin contribute to a common model in `round`."""
         settings = self._twin.settings
-        if settings.cloud and (round + 1) % settings.cloud.every:
+        if settings.cloud and (round + 1) % settings.cloud.every and not self._takes_peer_models:
             return False
         return settings.has_exchange(round) and any(
             settings.takes_part(name, round) for name in settings.everyone

@@ -312,3 +312,24 @@ def test_returning_twin_sends_nothing_until_a_partner_is_drawn_for_it(
     keys = {"topology": Complete(twins=4).build(1), "partners": DisjointPairs(), "seed": seed}
     outcome = simulate(build_run("gossip", absent_rounds={"ct-04": [(0, 4)]}, **keys), tmp_path)
     assert outcome.vectors["ct-01"].sum() == pytest.approx(ROUNDS)
+
+
+@pytest.mark.parametrize("every", [1, 3, 4])
+def test_absent_hybrid_twin_takes_a_model_only_just_before_it_returns(
+    every: int, tmp_path: Path
+) -> None:
+    run = build_run("hybrid", cloud=replace(SERVER, every=every), absent_rounds={"ct-04": [(2, 5)]})
+    outcome = simulate(run, tmp_path)
+    merges = [one for one in outcome.of(events.Merged) if one.twin == "ct-04"]
+    assert [merge.round for merge in merges if not merge.weights] == [2, 3]
+    assert outcome.vectors["ct-04"].sum() == pytest.approx(ROUNDS)
+
+
+@each_method
+def test_roles_of_a_twin_that_is_absent_by_round_are_events(method: str, tmp_path: Path) -> None:
+    outcome = simulate(build_run(method, rounds=6, absent_rounds={"ct-04": [(1, 4)]}), tmp_path)
+    assert [(one.twin, one.round, one.role) for one in outcome.of(events.RoleChanged)] == [
+        ("ct-04", 1, "sits_out"),
+        ("ct-04", 3, "catches_up"),
+        ("ct-04", 4, "contributes"),
+    ]
