@@ -13,7 +13,7 @@ role except SITS_OUT. An `Exchange` is called only to send a model and to merge,
 the roles. One that `relays` the values of other twins is called in every role.
 
 A twin begins each round as a contributor. A `Cause` then moves it down this list, and never up. The
-table `ROLES` below has all causes, and only `AbsenceRule` applies them, by these four rules:
+table `ROLES` below has all causes, and only `AbsenceRule` applies them, by these five rules:
 
 1. **A twin that is behind takes the current model before it contributes.** A twin is *behind* if
    the others have merged rounds that its model lacks. Averaging that model would undo their
@@ -29,6 +29,9 @@ table `ROLES` below has all causes, and only `AbsenceRule` applies them, by thes
    and adds the change itself. It sends the result in the next round without training again, and is
    therefore in time.
 4. **A twin keeps its own model while it is absent**, and so for good if it has left.
+5. **The cloud can be behind too**, if the twins also gossip in synchronous rounds. It then averages
+   only uploads of the same round. A twin that is in a later round gets no model, and goes on with
+   its neighbours. A twin that is in an earlier round skips no further than the model that it gets.
 
 For example, A, B and C have finished ten rounds when D joins. D uploads a model with one round of
 training. The cloud averages only A, B and C, and sends the result to all four.
@@ -299,6 +302,11 @@ def has_left(settings: ProtocolSettings, twin: str, round: int) -> bool:
     """Return whether a twin's scripted absence has begun by `round`, and never ends."""
     absences = settings.absent_rounds.get(twin, ())
     return any(start <= round and stop == math.inf for start, stop in absences)
+
+
+def can_outrun_cloud(settings: ProtocolSettings) -> bool:
+    """Return whether gossip can take the twins to a later round than the cloud's model has."""
+    return settings.pace.catch_up and not settings.partners.chooses_none
 
 
 def can_be_late(settings: ProtocolSettings, seconds: float) -> bool:

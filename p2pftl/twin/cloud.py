@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import replace
-from statistics import median_low
+from statistics import median_high, median_low
 from typing import ClassVar
 
 import numpy as np
@@ -26,7 +26,14 @@ from p2pftl.core.params import (
 from p2pftl.learning.interfaces import CurrentData, LastRoundAwareTask, Task, TrainingDiverged
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
-from p2pftl.twin.absence import NO_REPLY, CloudAttendance, LateTraining, can_be_late, has_left
+from p2pftl.twin.absence import (
+    NO_REPLY,
+    CloudAttendance,
+    LateTraining,
+    can_be_late,
+    can_outrun_cloud,
+    has_left,
+)
 from p2pftl.twin.checkpoint import CloudCheckpoint, CloudState, PeerCheckpoint
 from p2pftl.twin.cloud_interfaces import (
     Coordinator,
@@ -99,6 +106,8 @@ class Cloud:
         self.model: Vector = np.full(layout.size, np.nan, np.float32)
         self.merged_round = -1
         self.attendance = CloudAttendance()
+        # Class statistics are never outdated.
+        self._can_be_behind = can_outrun_cloud(settings) and MEMBER_COUNT not in layout.names
         self.lasting_ranges = find_lasting_ranges(settings, layout)
         self.lasting_values: dict[str, Vector] = {}
         self.counted_rounds: dict[str, int] = {}
@@ -291,7 +300,13 @@ class Cloud:
             elif upload := self.rebase_upload(update):
                 rebased[name] = upload
         # Alone, a few stragglers would have the weight of the whole federation.
-        return uploads | rebased if uploads else {}
+        if not uploads:
+            return {}
+        if self._can_be_behind:  # gossip keeps a twin current too, so the upload's round decides
+            round = median_high(offers[name].header.round for name in uploads)
+            timely = [name for name in offers if offers[name].header.round == round]
+            return {name: _convert_to_upload(offers[name]) for name in timely}
+        return uploads | rebased
 
     def _find_late_majority(self, offers: Sequence[MessageHeader]) -> set[str]:
         """Return the twins that are slow or have trained beyond the cloud's model, if most are."""
@@ -471,7 +486,8 @@ class Cloud:
                 values = models[name]
             else:
                 model = self._get_model(name)
-                ranges = _find_known_ranges(model)
+                is_ahead = self.uploads[name].header.round > self.merged_round
+                ranges = () if is_ahead and self._can_be_behind else _find_known_ranges(model)
                 values = gather_ranges(model, ranges)
             payload = self.settings.codecs["answer"].encode(values) if ranges else NO_PAYLOAD
             self.send_reply(t, name, "answer", ranges, payload)
@@ -500,6 +516,8 @@ class Cloud:
         reached = self._find_current_round()
         if ranges and receiver in self.attendance.starts:  # a slow twin follows only a majority
             reached = median_low(self.latest_rounds.values())
+        if self._can_be_behind:  # a twin may skip only the rounds whose training it receives
+            reached = min(reached, self.merged_round) if ranges else -1
         return MessageHeader(
             run=self.settings.run,
             kind=kind,

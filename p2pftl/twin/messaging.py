@@ -117,7 +117,10 @@ class RoundState:
     def takes_cloud_model(self) -> bool:
         """Whether the cloud has sent a model that the twin may adopt."""
         reply = self.cloud_reply
-        return reply is not None and not reply.header.withheld and self.role is not Role.SITS_OUT
+        if reply is None or reply.header.withheld or self.role is Role.SITS_OUT:
+            return False
+        # Since its upload, the twin may have joined its partners in a later round than the cloud's.
+        return self.number <= max(reply.header.round, reply.header.last_merged)
 
     @property
     def is_upload_lost(self) -> bool:

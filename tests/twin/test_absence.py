@@ -23,6 +23,7 @@ from p2pftl.policies.partners import DisjointPairs, NoPartners
 from p2pftl.policies.robust import GeometricMedian, NearestNeighbourMixing
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import Crash, CutLink, Join, Leave, Outage, Partition
+from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, Line, OnePeerExponential, Ring, Star
 from p2pftl.topology.uplink import Uplinks
 from p2pftl.twin.client_sampling import ClientSampling
@@ -333,3 +334,25 @@ def test_roles_of_a_twin_that_is_absent_by_round_are_events(method: str, tmp_pat
         ("ct-04", 3, "catches_up"),
         ("ct-04", 4, "contributes"),
     ]
+
+
+@pytest.mark.parametrize("every", [1, 3])
+@pytest.mark.parametrize(
+    "topology", [Complete(twins=4).build(1), pytest.param(RING, marks=pytest.mark.slow)]
+)
+def test_hybrid_on_lossy_links_loses_less_than_one_round_of_training(
+    topology: Topology, every: int, tmp_path: Path
+) -> None:
+    keys = {"link": Link(loss=0.3, timeout=0), "cloud": replace(SERVER, every=every)}
+    kept = []
+    for seed in (1, 2, 3):
+        outcome = simulate(build_run("hybrid", topology=topology, seed=seed, **keys), tmp_path)
+        kept += [model.sum() for model in outcome.vectors.values()]
+        assert any(CLOUD in merge.weights for merge in outcome.of(events.Merged))
+    assert np.mean(kept) > ROUNDS - 1
+
+
+def test_cloud_averages_a_hybrid_twin_that_caught_up_by_gossip(tmp_path: Path) -> None:
+    run = build_run("hybrid", cloud=replace(SERVER, every=3), absent_rounds={"ct-04": [(2, 5)]})
+    means = simulate(run, tmp_path).of(events.CloudMerged)
+    assert ["ct-04" in mean.twins for mean in means] == [False, True, True, True]
