@@ -167,9 +167,10 @@ class RecordExchange(Exchange[RecordExchangeState]):
             self.publish_statistics(now)
         if current.is_late:  # the twin has skipped to a later round, which has no timer yet
             self.twin.emit(io.SetTimer(max(now, current.closes), io.Deadline(current.number)))
-        # Only its neighbours can tell a slow twin from an absent one, so it gets a last chance.
+        # A twin that messages reach is slow and not absent, so its neighbours give it a last
+        # chance. The other twins wait for the calibration records of these neighbours.
         if current.number + 1 >= self.twin.settings.rounds:
-            self.absent.difference_update(self.store.list_missing(STATISTICS))
+            self.absent -= current.arrival_times.keys() & self.store.list_missing(STATISTICS)
         self.is_waiting = True
         self.is_extended = False
         self.calibrated_origins = 0

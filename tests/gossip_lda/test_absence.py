@@ -79,3 +79,19 @@ def test_secure_sum_waits_two_deadlines_for_a_twin_that_has_left(tmp_path: Path)
     result = run_scenario(file)
     assert [done.t // 60 for done in result.of(events.RoundDone, "ct-01")] == [1, 2, 2, 2, 2]
     assert result.of(events.RecordsMerged, "ct-01")[-1].used == 3
+
+
+@pytest.mark.parametrize("graph", ["ring", "line"])
+@pytest.mark.parametrize("at", [0.01, 25])
+def test_twin_that_leaves_costs_flooding_one_deadline(
+    graph: str, at: float, tmp_path: Path
+) -> None:
+    keys = {
+        "rounds": 5,
+        "round_seconds": 10,
+        "topology": {"use": graph, "twins": 4},
+        "pace": {"use": "synchronous", "deadline": 1000},
+        "incidents": [{"kind": "leave", "twin": "ct-03", "at": at}],
+    }
+    result = run_scenario(write_textbook_scenario(tmp_path, method="gossip_lda", **keys))
+    assert max(done.t for done in result.of(events.RoundDone)) < 1100
