@@ -82,16 +82,16 @@ def test_secure_sum_waits_two_deadlines_for_a_twin_that_has_left(tmp_path: Path)
 
 
 @pytest.mark.parametrize("graph", ["ring", "line"])
-@pytest.mark.parametrize("at", [0.01, 25])
+@pytest.mark.parametrize("at", [0.01, 15])
 def test_twin_that_leaves_costs_flooding_one_deadline(
     graph: str, at: float, tmp_path: Path
 ) -> None:
     keys = {
-        "rounds": 5,
-        "round_seconds": 10,
+        "rounds": 8,
+        "links": {"latency": 1},
         "topology": {"use": graph, "twins": 4},
         "pace": {"use": "synchronous", "deadline": 1000},
         "incidents": [{"kind": "leave", "twin": "ct-03", "at": at}],
     }
     result = run_scenario(write_textbook_scenario(tmp_path, method="gossip_lda", **keys))
-    assert max(done.t for done in result.of(events.RoundDone)) < 1100
+    assert max(done.t for done in result.of(events.RoundDone)) // 1000 == 1

@@ -454,6 +454,7 @@ def test_gossip_lda_drops_statistics_of_removed_member(has_successor: bool) -> N
 
 def test_cycle_after_an_extended_deadline_waits_for_records_again(tmp_path: Path) -> None:
     keys: dict[str, Any] = {"rounds": 2, "cycle": 1, "pace": Synchronous(20.0)}
-    run = make_sites(Line(twins=3), link=Link(timeout=0), incidents=[Join("ct-03", 30.0)], **keys)
+    # Retransmissions reach the late twin, so it is not known to be absent.
+    run = make_sites(Line(twins=3), link=Link(timeout=60), incidents=[Join("ct-03", 30.0)], **keys)
     merges = simulate(run, tmp_path).of(events.RecordsMerged)
     assert [merge.used for merge in merges if merge.twin == "ct-01"] == [2, 3]
