@@ -457,4 +457,4 @@ def test_cycle_after_an_extended_deadline_waits_for_records_again(tmp_path: Path
     # Retransmissions reach the late twin, so it is not known to be absent.
     run = make_sites(Line(twins=3), link=Link(timeout=60), incidents=[Join("ct-03", 30.0)], **keys)
     merges = simulate(run, tmp_path).of(events.RecordsMerged)
-    assert [merge.used for merge in merges if merge.twin == "ct-01"] == [2, 3]
+    assert [merge.used for merge in merges if merge.twin == "ct-02"] == [2, 3]
