@@ -21,7 +21,7 @@ from p2pftl.gossip_lda.policy import Records
 from p2pftl.gossip_lda.record_store import HEAD_BYTES, RecordStore, SignedRecord
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.policies.pace import Synchronous
-from p2pftl.topology.incidents import Absences, Crash, Join, Outage, Partition
+from p2pftl.topology.incidents import Absences, Crash, CutLink, Join, Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, ErdosRenyi, Exponential, Line, Ring, Star
 from p2pftl.twin import io
@@ -454,7 +454,9 @@ def test_gossip_lda_drops_statistics_of_removed_member(has_successor: bool) -> N
 
 def test_cycle_after_an_extended_deadline_waits_for_records_again(tmp_path: Path) -> None:
     keys: dict[str, Any] = {"rounds": 2, "cycle": 1, "pace": Synchronous(20.0)}
-    # Retransmissions reach the late twin, so it is not known to be absent.
-    run = make_sites(Line(twins=3), link=Link(timeout=60), incidents=[Join("ct-03", 30.0)], **keys)
+    cut = CutLink(("ct-02", "ct-03"), 0.0, 30.0)
+    run = make_sites(
+        Line(twins=3), link=Link(timeout=0), incidents=[cut], round_seconds=40.0, **keys
+    )
     merges = simulate(run, tmp_path).of(events.RecordsMerged)
     assert [merge.used for merge in merges if merge.twin == "ct-02"] == [2, 3]
