@@ -301,8 +301,8 @@ def plan(
         security=preview.security,
         profiles=preview.profiles,
         wall_time=preview.wall_time,
+        notes=notes,
     )
-    _print_lines(notes)
     print_fault_list(preview.federation.catalogue.fault_list)
     if preview.cache:
         print_text(preview.cache)

@@ -16,6 +16,10 @@ from typing import TypeVar
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import Notice, RunFinished, RunPlanned
+from p2pftl.core.findings import (
+    Finding,
+    Level,
+)
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.experiments.runner.evaluation import describe_test_set, is_evaluated
 from p2pftl.experiments.runner.event_sinks import EventSink
@@ -28,8 +32,8 @@ from p2pftl.experiments.runner.public_model import choose_twin_for_public_model
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
 from p2pftl.experiments.runner.run_pass import (
     ExecutionOutcome,
-    RunProblemCollector,
-    summarize_reasons,
+    RunObserver,
+    decide_status,
 )
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.hospital.membership.source_model import (
@@ -142,12 +146,15 @@ class LiveResults:
     ) -> None:
         self.folder = folder
         self.summary = RunSummary()
-        self._caveats = list_source_caveats(plan) if plan else []
+        caveats = list_source_caveats(plan) if plan else []
+        self._caveats = [
+            Finding(codes.PRIVACY_SCOPE, Level.NOTE, text, in_card=True) for text in caveats
+        ]
         self._predictions = (
             RunPredictionSet(describe_test_set(plan)) if plan and plan.shards else None
         )
-        self._flaws = RunProblemCollector(plan, self.summary.last_state) if plan else None
-        own_sinks = [self.summary, *(self._flaws.sinks if self._flaws else ())]
+        self._observer = RunObserver(plan, self.summary.last_state) if plan else None
+        own_sinks = [self.summary, *(self._observer.sinks if self._observer else ())]
         own_sinks.append(EventLogger(self.summary.last_state))
         self.journal = EventJournal(folder, planned, [*own_sinks, *sinks])
 
@@ -169,9 +176,8 @@ class LiveResults:
             self._predictions.add_twin_predictions(name, predictions)
         if plan.scenario.models == "none":
             return
-        card = add_privacy_and_caveats_to_cards(describe_models(plan), state)[name]
+        card = add_privacy_and_caveats_to_cards(describe_models(plan), state, self._assess())[name]
         card[OMITTED_KEY] = list_omitted_tensors(plan)
-        card["caveats"] += self._caveats
         folder = self.folder.absolute() / MODELS_FOLDER
         digest = self.journal.digest
         public_card = None
@@ -247,21 +253,26 @@ class LiveResults:
             is_complete: whether the local twins have finished their rounds
             reasons: reasons to mark the run as degraded, in addition to any found in the events
         """
-        reasons = [*reasons, *(self._flaws.list_reasons() if self._flaws else ())]
-        status = "degraded" if reasons else "done"
+        problems = [Finding(codes.SITES_ABSENT, Level.PROBLEM, text) for text in reasons]
+        status = decide_status([*problems, *self._assess()])
         if error or not is_complete:
             status = "failed" if error else "interrupted"
-        return ExecutionOutcome(
+        observed = self._observer.observe() if self._observer else ()
+        outcome = ExecutionOutcome(
             self.summary,
             self.journal.digest,
             status,
-            reasons=summarize_reasons(reasons, error),
-            notes=[*self.journal.failed_sinks, *self._caveats],
+            observed=[*problems, *observed, *self._caveats],
             error=error,
             answers=self._predictions
             if is_complete or self.summary.last_state.runs_indefinitely
             else None,
         )
+        outcome.note_recording_failures(*self.journal.failed_sinks)
+        return outcome
+
+    def _assess(self) -> list[Finding]:
+        return [*self._observer.assess(), *self._caveats] if self._observer else []
 
     def close(self, outcome: ExecutionOutcome) -> None:
         """Record the `RunFinished` event and store the final event digest in `outcome`."""

@@ -16,6 +16,10 @@ from typing import Any
 from p2pftl.core import codes, events
 from p2pftl.core.errors import DataError, P2pftlError, UsageError
 from p2pftl.core.events.facts import LiveSiteInfo
+from p2pftl.core.findings import (
+    Finding,
+    Level,
+)
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.log_file import LogFile
 from p2pftl.core.utils.progress import track_activity
@@ -606,7 +610,8 @@ class _SiteRun:
         outcome = self.results.determine_outcome(self._has_report or self._is_over, reasons, error)
         if unfinished and outcome.ran_to_end:
             advice = "" if self.is_replaced else "; run again for all scores"
-            outcome.notes.append(f"{', '.join(unfinished)} had not finished{advice}")
+            text = f"{', '.join(unfinished)} had not finished{advice}"
+            outcome.observed.append(Finding(codes.SITES_ABSENT, Level.NOTE, text))
         return outcome
 
     def _list_low_participation(self) -> Iterator[str]:

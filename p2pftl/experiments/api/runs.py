@@ -11,6 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.core.findings import (
+    Finding,
+)
 from p2pftl.experiments.api.models import Model, PathOrText, load_model
 from p2pftl.experiments.api.tables import make_table
 from p2pftl.experiments.inference import trained_model
@@ -79,6 +82,15 @@ class Run:
         `gains` over "local" training and from "transfer". Quote the score with its `caveats`.
         """
         return read_headline_score(self.summary)
+
+    @cached_property
+    def findings(self) -> list[Finding]:
+        """What bears on the result, the gravest first, as in the terminal and the report.
+
+        Each finding has a stable `code`, a `text` and a `level`: "problem", "warning", "note",
+        "scripted" or "routine".
+        """
+        return load_run(self.path).findings
 
     @property
     def twins(self) -> list[str]:

@@ -11,7 +11,15 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
+from p2pftl.core.findings import (
+    Finding,
+    Level,
+    format_findings,
+    read_findings,
+    select_findings,
+)
 from p2pftl.core.utils.log_file import collect_versions
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import track_activity
@@ -29,9 +37,9 @@ from p2pftl.reporting.report.narrative import (
 )
 from p2pftl.reporting.report.pages.benefit import describe_peer_weights
 from p2pftl.reporting.results import summary
+from p2pftl.reporting.results.checks import assess
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.headline import (
-    ALL_SITES_NOTE,
     AUROC,
     LOCAL,
     TRANSFER,
@@ -40,11 +48,11 @@ from p2pftl.reporting.results.evaluation.headline import (
     read_headline_score,
 )
 from p2pftl.reporting.results.evaluation.summary import summarize_test_results
-from p2pftl.reporting.results.privacy import describe_spent_privacy, list_noise_warnings
+from p2pftl.reporting.results.evidence import Evidence
+from p2pftl.reporting.results.privacy import describe_spent_privacy
 from p2pftl.reporting.results.profiles import read_profiles
 from p2pftl.reporting.results.public_scores import describe_public_scores
 from p2pftl.reporting.results.run_state import RunState
-from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
 from p2pftl.reporting.results.sites import assess_federation_confounding
 
 logger = logging.getLogger(__name__)
@@ -106,14 +114,15 @@ def finish_run(
         document = write_summary(
             folder, outcome, local_baseline, executor_name, wall_seconds, no_transfer=no_transfer
         )
-        lines = [line_prefix + line for line in _format_findings(folder, document, outcome)]
+        lines = [line_prefix + line for line in _format_results(folder, document, outcome)]
         if report and results_first:
             notices.info("\n".join(lines))
             lines = []
         page = draw_report(folder) if report else None
     except (OSError, P2pftlError) as error:
         raise outcome.error or error from None
-    lines += [line_prefix + line for line in _format_closing_lines(folder, document, page, outcome)]
+    command = f"p2pftl report {shlex.quote(str(folder))}"
+    lines.append(line_prefix + (f"report {page}" if page else f"for the report: {command}"))
     if outcome.error is not None:
         notices.info("\n".join(lines))
         raise outcome.error
@@ -147,7 +156,6 @@ def write_summary(
         consensus_distance=outcome.consensus,
         versions=collect_versions(),
         local_baseline=local_baseline.summary if local_baseline else None,
-        reasons=outcome.reasons,
     )
     if outcome.answers:
         state = outcome.summary.last_state
@@ -168,8 +176,21 @@ def write_summary(
     else:
         may_leak = may_divide_patients(outcome.summary.last_state.facts.split_unit)
         document["headline"] = replace(read_headline_score(document), may_leak=may_leak).to_dict()
+    observed = [*_explain_error(outcome.error), *outcome.observed]
+    findings = assess(Evidence(outcome.summary.last_state, document), observed)
+    document["findings"] = [*map(asdict, findings)]
+    document["reasons"] = [finding.text for finding in select_findings(findings, Level.PROBLEM)]
     summary.write_summary(document, folder / summary.SUMMARY_FILE)
     return document
+
+
+def _explain_error(error: Exception | None) -> Iterator[Finding]:
+    """Yield the error that stopped a run. The text of an unexpected one may hold patient data."""
+    if isinstance(error, P2pftlError):
+        yield Finding(codes.RUN_FAILED, Level.PROBLEM, f"the run stopped at {error}")
+    elif error is not None:
+        text = f"the run stopped at an unexpected {type(error).__name__}"
+        yield Finding(codes.RUN_FAILED, Level.PROBLEM, text)
 
 
 def _format_result_lines(document: dict[str, Any], state: RunState) -> Iterator[str]:
@@ -190,7 +211,7 @@ def _format_result_lines(document: dict[str, Any], state: RunState) -> Iterator[
         yield f"  {describe_detections(detector)}"
 
 
-def _format_findings(
+def _format_results(
     folder: Path, document: dict[str, Any], outcome: ExecutionOutcome
 ) -> Iterator[str]:
     """Yield the lines that say what a run has found."""
@@ -199,6 +220,9 @@ def _format_findings(
     yield from list_other_test_scores(document)
     if at_site := "sites" in document:
         yield from describe_site_scores(document)
+    if outcome.status != "done":
+        yield f"status {outcome.status}"
+    yield from format_findings(read_findings(document["findings"]), "in the report")
     yield from describe_peer_weights(document, outcome.summary.last_state.facts.split_unit)
     if pooling := document.get("evaluation", {}).get("pooling"):
         yield f"pooling: each {document['evaluation']['unit']} is scored by {pooling}"
@@ -210,8 +234,6 @@ def _format_findings(
         yield f"privacy {describe_spent_privacy(document['privacy'])}"
     if "secure_aggregation" in document:
         yield f"secure aggregation: {outcome.summary.last_state.secure_sums.describe()}"
-        if "privacy" not in document:
-            yield f"privacy: {NOT_PRIVATE}"
     if (records := outcome.summary.last_state.records).last:
         yield f"gossip: {records.describe()}"
     elif gaps := outcome.summary.last_state.influence.describe_gaps():
@@ -220,39 +242,9 @@ def _format_findings(
         yield f"public model: {describe_public_scores(document['public_model'])}"
     if (folder / MODELS_FOLDER / PUBLIC_MODEL_FILE).is_file():
         yield f"for publication: p2pftl export {shlex.quote(str(folder))} --public"
+    yield from filter(None, [outcome.cache])
     if not at_site:
         yield f"digest {outcome.digest}"
-
-
-def _format_closing_lines(
-    folder: Path, document: dict[str, Any], page: Path | None, outcome: ExecutionOutcome
-) -> Iterator[str]:
-    """Yield the last lines of a run: its report, status and notes."""
-    yield f"report {page}" if page else f"for the report: p2pftl report {shlex.quote(str(folder))}"
-    if outcome.status != "done":
-        yield f"status {outcome.status}" + (
-            f": {'; '.join(outcome.reasons)}" if outcome.reasons else ""
-        )
-    early_stop = outcome.summary.last_state.describe_early_stop()
-    warnings = outcome.summary.last_state.list_warnings()
-    facts = outcome.summary.last_state.facts
-    warnings += [*facts.model.get("notes", ()), *list_noise_warnings(facts)]
-    warnings += facts.list_unused_attributes()
-    records = outcome.summary.last_state.records
-    if confounding := document.get("evaluation", {}).get("confounding"):
-        warnings += SiteConfounding(**confounding).list_warnings()
-    notes = (
-        ALL_SITES_NOTE if read_headline_score(document).is_fallback else "",
-        *document["data_notes"],
-        early_stop,
-        *outcome.notes,
-        *(f"{one}, as scripted" for one in outcome.summary.last_state.list_scripted_effects()),
-        *warnings,
-        *records.list_suspicious_records(),
-        records.describe_left_out_records(),
-        records.describe_capped_records(),
-    )
-    yield from (f"note {note}" for note in notes if note)
 
 
 def read_outcome(folder: Path, first_line: str) -> RunOutcome:

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
 from p2pftl import __version__
+from p2pftl.core import codes
+from p2pftl.core.findings import (
+    Finding,
+    Level,
+    select_findings,
+)
 from p2pftl.data.bags import Pooling
 from p2pftl.data.cohort import Cohort, DataSource, Sample
 from p2pftl.data.sources.domains import Domains
@@ -16,11 +22,11 @@ from p2pftl.experiments.runner.run_folder import PUBLIC_MODEL_FILE
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec
 from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.networks.model_file import CARD_FORMAT
-from p2pftl.policies.attacks.script import describe_attacks
+from p2pftl.reporting.results.checks import assess
+from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.privacy import describe_collusion_assumption, describe_guarantee
 from p2pftl.reporting.results.public_scores import summarize_public_scores
 from p2pftl.reporting.results.run_state import RunState
-from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.serialize import dump_sections
 
@@ -46,7 +52,8 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
         DataError: E3xx if the first training image cannot be read
     """
     scenario = plan.scenario
-    shared = {**_describe_scenario(plan), "caveats": _list_caveats(plan)}
+    restrictions = [STAYS_AT_SITE] if scenario.releases_private_statistics else []
+    shared = {**_describe_scenario(plan), "caveats": restrictions}
     inputs = _describe_inputs(plan, plan.catalogue.input_facts)
     # One patient with a labelled study would change the unit, so a private model states none.
     unit = None if scenario.uses_dp_sgd else plan.label_unit
@@ -61,14 +68,18 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
 
 
 def add_privacy_and_caveats_to_cards(
-    cards: Mapping[str, Mapping[str, Any]], state: RunState
+    cards: Mapping[str, Mapping[str, Any]], state: RunState, findings: Sequence[Finding]
 ) -> dict[str, dict[str, Any]]:
-    """Add the run's current privacy guarantee and caveats to the model cards."""
+    """Add the run's current privacy guarantee and findings to the model cards.
+
+    A card may leave its site. Problems can depend on single patients, so only the cards of a
+    simulation without privacy state them.
+    """
     guarantee = describe_guarantee(state)
-    suspects = abbreviate_names(state.suspicion.suspects)
-    doubts = [f"suspected attackers in its run: {suspects}"] if suspects else []
-    doubts += state.records.list_suspicious_records()
-    doubts += filter(None, [state.records.describe_capped_records()])
+    doubts = [finding.text for finding in findings if finding.in_card]
+    if not (state.facts.privacy or state.is_live):
+        problems = select_findings(findings, Level.PROBLEM)
+        doubts = [f"its run was degraded: {problem.text}" for problem in problems] + doubts
     caveats = {twin: card["caveats"] + doubts for twin, card in cards.items()}
     for twin, own in caveats.items():
         if twin in state.records.personalised and STAYS_AT_SITE not in own:
@@ -87,7 +98,8 @@ def describe_public_model(plan: Plan, state: RunState, twin: str) -> dict[str, o
     assert privacy is not None
     assert state.facts.privacy is not None
     assert plan.projection is not None
-    caveats = [*PUBLIC_CAVEATS, *_list_attacks(plan)]
+    attacks = [one.text for one in assess(Evidence(state)) if one.code == codes.SCRIPTED_ATTACK]
+    caveats = [*PUBLIC_CAVEATS, *attacks]
     if privacy.randomness == "seed":
         caveats.append(SEEDED_NOISE)
     unit = state.facts.privacy["unit"]
@@ -202,25 +214,3 @@ def _name_torchvision_call(plan: Plan) -> dict[str, object] | None:
     is_plain = replace(model, weights=None, head=False, sha256=None) == plain
     is_theirs = is_plain and model.backbone == model.base_architecture != "compact"
     return {"name": model.backbone, **arguments} if is_theirs else None
-
-
-def _list_caveats(plan: Plan) -> list[str]:
-    """Return a model card's caveats on class priors, privacy, precision and attacks."""
-    scenario = plan.scenario
-    has_closed_form_head = bool(scenario.knowledge and scenario.knowledge.has_closed_form_head)
-    caveats = {
-        "the probabilities are not adjusted to how frequent each class is at this site": (
-            scenario.task.is_classifier and has_closed_form_head
-        ),
-        "its epsilon is that of this site's patients; other sites keep their own account": (
-            scenario.runs_at_live_site and scenario.uses_dp_sgd
-        ),
-        STAYS_AT_SITE: scenario.releases_private_statistics,
-        "the run computed in bfloat16": plan.compute.precision == "bf16",
-    }
-    return [text for text, applies in caveats.items() if applies] + _list_attacks(plan)
-
-
-def _list_attacks(plan: Plan) -> list[str]:
-    script = describe_attacks(plan.scenario).get("attack_script", ())
-    return [f"its run was attacked, as scripted: {attack}" for attack in script]

@@ -12,8 +12,13 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import SinkPolicy
+from p2pftl.core.findings import (
+    Finding,
+    Level,
+)
 from p2pftl.core.plugins.trust import is_trust_granted
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import label_activities, track_activity
@@ -42,6 +47,8 @@ from p2pftl.experiments.runner.run_pass import (
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
+from p2pftl.reporting.results.checks import assess
+from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.finished_run import NO_TRANSFER_FOLDER
 from p2pftl.reporting.results.profiles import write_profiles
 from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
@@ -346,8 +353,8 @@ class _StageRunner:
         try:
             logs.close()
         except P2pftlError as error:
-            outcome.notes.append(str(error))
-        outcome.notes += filter(None, [describe_cache(plan.scenario, plan.layout)])
+            outcome.note_recording_failures(str(error))
+        outcome.cache = describe_cache(plan.scenario, plan.layout)
         if not outcome.ran_to_end:
             return outcome, {}
 
@@ -358,10 +365,16 @@ class _StageRunner:
                 ended = one.run([])
             if not ended.ran_to_end:
                 outcome.error = ended.error
-                outcome.notes.append(f"the {title} did not finish")
+                text = f"the {title} did not finish"
+                outcome.observed.append(Finding(codes.BASELINE_IN_DOUBT, Level.WARNING, text))
                 break
             if ended.status == "degraded":
-                outcome.notes.append(f"the {title} was degraded: {'; '.join(ended.reasons)}")
+                gravest = assess(Evidence(ended.summary.last_state), ended.observed)[0]
+                text = (
+                    f"the {title} was degraded, which can inflate the gain. In that"
+                    f" baseline, {gravest.text}"
+                )
+                outcome.observed.append(Finding(codes.BASELINE_IN_DOUBT, Level.WARNING, text))
             baselines[one.folder.name] = ended
         return outcome, baselines
 

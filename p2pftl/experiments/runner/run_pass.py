@@ -6,12 +6,18 @@ import logging
 import math
 import shutil
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import RoundDone, RunFinished, RunPlanned
+from p2pftl.core.findings import (
+    Finding,
+    Level,
+    select_findings,
+)
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.core.utils.progress import ROUNDS_TITLE, track_activity
 from p2pftl.experiments.runner.attack_impact import AttackImpactCheck
@@ -49,7 +55,9 @@ from p2pftl.learning.result_cache import ResultCache
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.report.terminal.event_logger import EventLogger
 from p2pftl.reporting.results import event_log, summary
+from p2pftl.reporting.results.checks import assess, parse_note
 from p2pftl.reporting.results.evaluation.prediction_set import RunPredictionSet
+from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.cost import predict_evaluation_interval
 from p2pftl.scenario.participant_factory import Reuse
@@ -71,8 +79,8 @@ class ExecutionOutcome:
     Attributes:
         status: "done", "degraded", "interrupted" or "failed"
         consensus: consensus distance of the final models, None without any
-        reasons: why the status is not "done"
-        notes: problems that do not change the status
+        observed: the findings that do not follow from the events; see `checks.assess`
+        cache: where the run has cached patient data, "" if nowhere
         earlier_seconds: wall seconds before the run was resumed
         answers: test predictions of the final models; None if the pass did not finish
     """
@@ -81,8 +89,8 @@ class ExecutionOutcome:
     digest: str
     status: str
     consensus: float | None = None
-    reasons: list[str] = field(default_factory=list)
-    notes: list[str] = field(default_factory=list)
+    observed: list[Finding] = field(default_factory=list)
+    cache: str = ""
     error: Exception | None = None
     earlier_seconds: float = 0.0
     answers: RunPredictionSet | None = None
@@ -90,6 +98,10 @@ class ExecutionOutcome:
     @property
     def ran_to_end(self) -> bool:
         return self.status in ("done", "degraded")
+
+    def note_recording_failures(self, *texts: str) -> None:
+        """Record failures of checkpoints, logs or sinks, which do not affect the scores."""
+        self.observed += [parse_note(text, codes.RECORDING_FAILED, Level.NOTE) for text in texts]
 
 
 @dataclass
@@ -130,7 +142,7 @@ class PlanExecution:
         scenario = self.plan.scenario
         point = find_resume_point(self.folder, scenario) if self.resume else None
         run_summary = summary.RunSummary()
-        flaws = RunProblemCollector(self.plan, run_summary.last_state)
+        observer = RunObserver(self.plan, run_summary.last_state)
         saver = CheckpointSaver(
             self.folder,
             scenario.rounds,
@@ -142,7 +154,12 @@ class PlanExecution:
             is_closing_round=self.plan.settings.is_closing_round,
         )
         early_stopping = EarlyStopping(scenario.stop, self.plan.settings) if scenario.stop else None
-        own_sinks: list[EventSink] = [run_summary, *flaws.sinks, saver, EventLogger(flaws.state)]
+        own_sinks: list[EventSink] = [
+            run_summary,
+            *observer.sinks,
+            saver,
+            EventLogger(observer.state),
+        ]
         if early_stopping:
             own_sinks.append(early_stopping)
         scheduler: Scheduler | None = None
@@ -153,23 +170,25 @@ class PlanExecution:
             outcome = ExecutionOutcome(run_summary, "", "interrupted")
             planned = make_run_planned_event(self.plan)
             if begins_again:
-                outcome.notes.append("no checkpoint could be used, so the run began again")
+                outcome.note_recording_failures(
+                    "no checkpoint could be used, so the run began again"
+                )
                 self.show_status("no checkpoint can be used: the run begins again")
             # Begin the event log, or restore the sinks' state by replaying the past events.
             if point is None:
                 dispatch(planned)
             else:
                 outcome.earlier_seconds = replay_past_events(point, planned, dispatch)
-                outcome.notes += point.notes
+                outcome.note_recording_failures(*point.notes)
                 state = run_summary.last_state
                 logger.info("continuing after round %d of %d", state.mean_round, state.rounds)
                 self.show_status(f"continuing after round {state.mean_round} of {state.rounds}")
             try:
-                scheduler = flaws.scheduler = self._start_participants(point, saver)
+                scheduler = observer.scheduler = self._start_participants(point, saver)
                 self.has_started = True
-                results = self._run_scheduler(scheduler, dispatch, saver, early_stopping, flaws)
+                results = self._run_scheduler(scheduler, dispatch, saver, early_stopping, observer)
                 outcome.consensus, outcome.answers = results
-                outcome.status = flaws.make_run_finished_event().status
+                outcome.status = observer.make_run_finished_event().status
             except KeyboardInterrupt:
                 pass  # the status stays "interrupted", and the events so far are written below
             except Exception as error:
@@ -191,10 +210,12 @@ class PlanExecution:
             outcome.digest = recorder.digest
         if outcome.ran_to_end:
             saver.clean_up_checkpoints()
-        outcome.notes += dispatch.failed_sinks
+        outcome.note_recording_failures(*dispatch.failed_sinks)
         if saver.problem:
-            outcome.notes.append(f"the last checkpoint could not be saved: {saver.problem}")
-        outcome.reasons = summarize_reasons(flaws.list_reasons(), outcome.error)
+            outcome.note_recording_failures(
+                f"the last checkpoint could not be saved: {saver.problem}"
+            )
+        outcome.observed += observer.observe()
         return outcome
 
     @track_activity("starting the twins")
@@ -250,7 +271,7 @@ class PlanExecution:
         dispatch: EventDispatcher,
         saver: CheckpointSaver,
         early_stopping: EarlyStopping | None,
-        flaws: RunProblemCollector,
+        observer: RunObserver,
     ) -> tuple[float | None, RunPredictionSet]:
         """Drive the scheduler to the end with periodic checkpoints, then save the final models.
 
@@ -270,26 +291,31 @@ class PlanExecution:
 
         def save_models() -> None:
             if self.plan.scenario.models != "none":
-                self._save_models(
-                    scheduler, add_privacy_and_caveats_to_cards(cards, flaws.state), None
-                )
+                # A problem such as a missing record may still pass.
+                lasting = [finding for finding in observer.assess() if finding.in_card]
+                current = add_privacy_and_caveats_to_cards(cards, observer.state, lasting)
+                self._save_models(scheduler, current, None)
 
         with self.interrupts.defer_stop_for_checkpoint(), track_activity(ROUNDS_TITLE) as rounds:
-            rounds.update(flaws.state.mean_round, flaws.state.rounds)
+            rounds.update(observer.state.mean_round, observer.state.rounds)
             while True:
                 for event in scheduler:
                     dispatch(event)
                     if isinstance(event, RoundDone):
-                        rounds.update(flaws.state.mean_round, flaws.state.rounds)
+                        rounds.update(observer.state.mean_round, observer.state.rounds)
                 # The scheduler has either finished, or paused for early stopping or a checkpoint.
                 if not scheduler.paused:
                     self.interrupts.let_checkpoint_finish()
-                    digest = dispatch.recorder.preview_digest(flaws.make_run_finished_event())
-                    final = add_privacy_and_caveats_to_cards(cards, flaws.state)
+                    digest = dispatch.recorder.preview_digest(observer.make_run_finished_event())
+                    final = add_privacy_and_caveats_to_cards(
+                        cards, observer.state, observer.assess()
+                    )
                     consensus = self._save_models(scheduler, final, digest)
                     living = self._list_living(scheduler)
-                    self._save_public_model(living, flaws.state)
-                    predictions = collect_predictions(self.plan, living, self.executor, flaws.state)
+                    self._save_public_model(living, observer.state)
+                    predictions = collect_predictions(
+                        self.plan, living, self.executor, observer.state
+                    )
                     if self.plan.settings.save_predictions:
                         classes = self.plan.catalogue.classes
                         save_detections(predictions, classes, self.folder / DETECTIONS_FOLDER)
@@ -329,8 +355,8 @@ class PlanExecution:
         )
 
 
-class RunProblemCollector:
-    """A collector of the problems that mark a run as degraded.
+class RunObserver:
+    """An observer of the findings that need the scenario or the scheduler, besides the events.
 
     Attributes:
         sinks: event sinks that must receive all events of the run
@@ -353,7 +379,7 @@ class RunProblemCollector:
             distils=scenario.knowledge is not None,
         )
         self._has_faults = bool(scenario.attacks or self._exchange.has_incidents)
-        self._gossips = scenario.uses_gossip
+        self._scenario = scenario
         self._skips = ForgedRoundCheck(list_attackers(scenario.attacks))
         self.state = state
         self.sinks: list[EventSink] = [self._diverged, self._exchange, self._attacks]
@@ -361,43 +387,49 @@ class RunProblemCollector:
             self.sinks.append(self._skips)
         self.scheduler: Scheduler | None = None
 
-    def list_reasons(self) -> list[str]:
-        """Return one line for each problem that has degraded the run so far."""
-        losses = self.scheduler.degraded if self.scheduler else ()
-        doubts = [*self._attacks.reasons, *self._skips.reasons]
+    def observe(self) -> Iterator[Finding]:
+        """Yield what the scheduler and the sinks have seen so far, under its codes."""
         records = self.state.records
-        heads = set[str]()
-        if self._gossips:
-            for name, row in self.state.rows.items():
-                if row.model and name not in self.state.attackers:  # other sites report their head
-                    heads.add(records.last[name].head if name in records.last else row.model)
-        doubts += records.list_inconsistencies(heads, has_faults=self._has_faults)
-        if self.state.rounds_in_time == 0 and not records.last:
-            doubts.append("no twin finished a round, so the models are untrained; raise duration")
-        problem, degrades = self.state.diagnose_validation_scores()
-        if degrades:
-            doubts.append(f"{problem} (docs/reference/run-folder.md#runs-that-learn-nothing)")
-        return [*losses, *self._diverged.reasons, *self._exchange.reasons, *doubts]
+        heads = {
+            records.last[name].head if name in records.last else row.model  # as other sites report
+            for name, row in self.state.rows.items()
+            if self._scenario.uses_gossip and row.model and name not in self.state.attackers
+        }
+        problems = {
+            codes.PARTICIPANT_LOST: self.scheduler.degraded if self.scheduler else [],
+            codes.TRAINING_DIVERGED: self._diverged.reasons,
+            codes.EXCHANGE_FAILED: self._exchange.reasons,
+            codes.ATTACK_SUCCEEDED: self._attacks.reasons + self._skips.reasons,
+            codes.INCOMPLETE_HEAD: records.list_inconsistencies(heads, has_faults=self._has_faults),
+        }
+        for code, texts in problems.items():
+            yield from (Finding(code, Level.PROBLEM, text) for text in _count_repeats(texts))
+        knowledge = self._scenario.knowledge
+        if self._scenario.task.is_classifier and knowledge and knowledge.has_closed_form_head:
+            text = "the probabilities are not adjusted to how frequent each class is at this site"
+            yield Finding(codes.EQUAL_PRIORS, Level.ROUTINE, text, in_card=True)
+
+    def assess(self) -> list[Finding]:
+        """Return all findings so far, except those that need the test results."""
+        return assess(Evidence(self.state), self.observe())
 
     def make_run_finished_event(self) -> RunFinished:
         """Return the `RunFinished` event for the current time, as "done" or "degraded"."""
-        return RunFinished(t=self.state.now, status="degraded" if self.list_reasons() else "done")
+        return RunFinished(t=self.state.now, status=decide_status(self.assess()))
 
 
-def summarize_reasons(losses: Sequence[str], error: Exception | None) -> list[str]:
-    """List a run's problems without duplicates, followed by any error that stopped it.
+def decide_status(findings: Iterable[Finding]) -> str:
+    """Return the status of a run that has reached its end: "degraded" or "done"."""
+    return "degraded" if select_findings(findings, Level.PROBLEM) else "done"
 
-    The text of an unexpected exception is left out, because it may hold patient data.
-    """
+
+def _count_repeats(texts: Sequence[str]) -> list[str]:
+    """Return the first distinct texts, each with its count."""
     reasons = [
-        text + (f" ({count} times)" if count > 1 else "") for text, count in Counter(losses).items()
+        text + (f" ({count} times)" if count > 1 else "") for text, count in Counter(texts).items()
     ]
     if len(reasons) > MAX_REASONS:
-        reasons = [*reasons[:MAX_REASONS], f"and {len(reasons) - MAX_REASONS} more"]
-    if isinstance(error, P2pftlError):
-        reasons.append(str(error))
-    elif error is not None:
-        reasons.append(f"the run stopped at an unexpected {type(error).__name__}")
+        return [*reasons[:MAX_REASONS], f"and {len(reasons) - MAX_REASONS} more"]
     return reasons
 
 

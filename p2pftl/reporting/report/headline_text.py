@@ -9,9 +9,11 @@ from p2pftl.core.metrics import Metric
 from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
     LOCAL,
-    MAY_LEAK,
+    NO_VERDICT,
     TRANSFER,
+    UNCLEAR,
     Headline,
+    classify_difference,
     read_headline_score,
 )
 from p2pftl.reporting.results.formatting import NO_VALUE, format_percent
@@ -24,8 +26,6 @@ Interval = Sequence[Any] | None
 SHARE = Metric("share")
 GAIN_TITLES = {LOCAL: "gain over local training", TRANSFER: "gain from transfer"}
 BASELINE_TITLES = {LOCAL: "local training", TRANSFER: "training without transfer"}
-NO_VERDICT = f"no verdict, {MAY_LEAK}"
-UNCLEAR = "no clear difference"
 
 
 def choose_decimals(value: float, metric: Metric) -> int:
@@ -68,23 +68,6 @@ def format_estimate(interval: Interval, metric: Metric = SHARE, sign: str = "") 
     if limits := format_confidence_limits(interval, metric, sign):
         text += f" (95 % CI {limits})"
     return text.replace("−", "-").replace("\u00a0", " ")
-
-
-def classify_difference(difference: Sequence[Any], headline: Headline) -> str:
-    """Judge from its confidence interval whether a score difference is a real change.
-
-    Returns:
-        "better" or "worse" if the interval excludes 0, else "same" or `UNCLEAR`. A split that
-        may leak gets `NO_VERDICT` instead of the first two.
-    """
-    value, low, high = difference
-    if not value and low is None:
-        return "same"
-    if low is None or low <= 0 <= high:
-        return UNCLEAR
-    if headline.may_leak:
-        return NO_VERDICT
-    return "better" if headline.metric.is_better(value, 0.0) else "worse"
 
 
 def format_gain_title(baseline: str, metric: Metric) -> str:

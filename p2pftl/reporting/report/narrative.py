@@ -247,29 +247,6 @@ def format_incident_time(span: IncidentSpan) -> str:
     )
 
 
-def describe_run_status(document: SummaryDict) -> str:
-    """Describe an interrupted, failed or degraded run, or return "" for a normal run."""
-    status = document["status"]
-    reasons = document.get("reasons") or ()
-    why = f" {format_sentence('; '.join(reasons))}" if reasons else ""
-    if status == "interrupted" and "sites" in document:  # its node may still be running
-        return f"The federation may still be running, so these results are preliminary.{why}"
-    if status == "interrupted":
-        return f"The run was interrupted: this report covers the completed rounds.{why}"
-    if status == "failed":
-        return f"The run failed: this report covers the completed rounds.{why}"
-    if document["degraded"]:
-        lost = [name for name, twin in document["twins"].items() if twin.get("state") == "lost"]
-        details = (
-            f" ({join_names(lost)} did not come back): the scores are those of the twins that"
-            " remain."
-            if lost
-            else "."
-        )
-        return f"The run finished, but its result is in doubt{details}{why}"
-    return ""
-
-
 def _describe_exchange(state: RunState) -> str:
     facts = state.facts
     rounds = format_count(state.rounds, "round")

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -220,13 +220,25 @@ def describe_chance_caveat(metric: Metric, limits: Sequence[float | None] | None
 
     The result is also "" if the limits or the metric's chance level are unknown.
     """
-    level = 0.5 if metric.key.endswith("auroc") else metric.chance
+    level = _get_chance_level(metric)
     low, high = limits or (None, None)
     if level is None or low is None or high is None:
         return ""
     if low <= level <= high:
         return "the interval includes chance"
     return "" if metric.is_better(low, level) else "below chance"
+
+
+def is_beyond_chance(metric: Metric, limits: Sequence[float | None] | None) -> bool:
+    """Return whether both confidence limits are known, and better than a trivial prediction."""
+    known = replace(metric, chance=_get_chance_level(metric))
+    return known.chance is not None and all(
+        limit is not None and not _is_at_chance(known, limit) for limit in limits or [None]
+    )
+
+
+def _get_chance_level(metric: Metric) -> float | None:
+    return 0.5 if metric.key.endswith("auroc") else metric.chance
 
 
 def judge_score(metric: Metric, score: float, patients: float) -> Verdict:

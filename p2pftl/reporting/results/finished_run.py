@@ -9,7 +9,14 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from p2pftl.core import codes
+from p2pftl.core.findings import (
+    Finding,
+    Level,
+    read_findings,
+)
 from p2pftl.core.metrics import MetricSet
+from p2pftl.reporting.results.checks import assess, parse_note
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.headline import (
     Headline,
@@ -17,6 +24,7 @@ from p2pftl.reporting.results.evaluation.headline import (
     read_headline_score,
 )
 from p2pftl.reporting.results.event_log import EVENTS_FILE, compute_event_digest, read_events
+from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.history import IncidentSpan, RunHistory, build_history
 from p2pftl.reporting.results.plan_facts import PlanInfo
 from p2pftl.reporting.results.profiles import Profiles, read_profiles
@@ -67,6 +75,16 @@ class RunRecord:
         # The summary of a killed run is rebuilt from its events, and has no headline.
         may_leak = may_divide_patients(self.facts.split_unit)
         return replace(read_headline_score(self.summary), may_leak=may_leak)
+
+    @cached_property
+    def findings(self) -> list[Finding]:
+        """The stored findings. A run that was killed or is of an older version is assessed now."""
+        if "findings" in self.summary:
+            return read_findings(self.summary["findings"])
+        unknown = ["the run was degraded, so its result is in doubt"] if self.state.degraded else []
+        reasons = self.summary.get("reasons") or unknown
+        problems = [parse_note(text, codes.RUN_FAILED, Level.PROBLEM) for text in reasons]
+        return assess(Evidence(self.state, self.summary), problems)
 
     @cached_property
     def profiles(self) -> Profiles:
@@ -198,7 +216,7 @@ def _load_baseline(folder: Path) -> RunHistory | None:
     if not (folder / EVENTS_FILE).is_file():
         return None
     history = build_history(read_events(folder / EVENTS_FILE))
-    return history if history.last_state.status in ("done", "degraded") else None
+    return history if history.last_state.ran_to_end else None
 
 
 def _load_summary(folder: Path, history: RunHistory, baseline: RunHistory | None) -> SummaryDict:

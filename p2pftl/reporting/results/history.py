@@ -196,12 +196,6 @@ class RunHistory:
         """Time of the last event, virtual seconds."""
         return self.last_state.now
 
-    @property
-    def has_merged(self) -> bool:
-        """Whether any twin has merged an update or statistics from another participant."""
-        records = self.last_state.records.last.values()
-        return any(a != b for a, b in self.influence) or any(one.used > 1 for one in records)
-
     def list_active_twins(self) -> list[str]:
         """Return the twins' names, excluding remote twins that were never seen to be active."""
         rows = self.last_state.rows.values()

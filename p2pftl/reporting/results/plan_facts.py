@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, TypeVar
 
-from p2pftl.core import codes
 from p2pftl.core.events.facts import (
     CloudInfo,
     DatasetInfo,
@@ -112,10 +111,15 @@ class PlanInfo:
         is_exact = self.policies.get("exchange") in ("records", "tree")
         return self.has_partners and self.policies.get("partners") != "none" and not is_exact
 
-    def list_unused_attributes(self) -> list[str]:
-        """Return the notes on attributes of the topology file that have no effect."""
-        notes = self.topology.get("notes", ())
-        return [note for note in notes if note.startswith(codes.INVALID_GRAPH_ATTRIBUTE)]
+    def count_held_out_patients(self) -> int:
+        """Count the patients on whom no twin trains or validates."""
+        trained = sum(twin.patients or 0 for twin in self.twins.values())
+        return self.data.get("patients", 0) - trained
+
+    @property
+    def has_external_test(self) -> bool:
+        """Whether the models are tested at a site that did not train."""
+        return bool(self.data.get("tested_site") or self.data.get("tests", {}).get("left_out"))
 
     @property
     def keeps_best_model(self) -> bool:

@@ -22,7 +22,6 @@ from p2pftl.reporting.results.missed_rounds import (
     INTERRUPTIONS,
     NETWORK_INCIDENTS,
     MissedRounds,
-    describe_missed_rounds,
     is_in_effect,
 )
 from p2pftl.reporting.results.plan_facts import PlanInfo
@@ -222,6 +221,8 @@ class RunState:
         self.cloud_groups: tuple[tuple[str, ...], ...] = ()
         self.cloud_scores: Mapping[str, float] = {}
         self.unscripted_losses = 0
+        self.has_merged = False  # whether any twin has used what another participant sent
+        self.data_notes: Sequence[str] = ()
         self.credited_rounds = 0
         self.fleet = ScannerFleet()
         self.privacy_spent: dict[str, events.PrivacySpent] = {}  # the last of each twin
@@ -329,7 +330,7 @@ class RunState:
         if self.site:
             rows = self.local_twin_statuses or [row for row in self.rows.values() if row.site]
             return fmean(row.round for row in rows) / self.rounds if rows else 0.0
-        if self.status in ("done", "degraded"):
+        if self.ran_to_end:
             return 1.0
         total = self.rounds * len(self.rows)
         return self.credited_rounds / total if total else 0.0
@@ -340,6 +341,10 @@ class RunState:
         if self.rounds_in_time is not None:
             return self.rounds_in_time
         return int(self._round_progress * self.rounds + 1e-9)
+
+    @property
+    def ran_to_end(self) -> bool:
+        return self.status in ("done", "degraded")
 
     @property
     def degraded(self) -> bool:
@@ -414,15 +419,7 @@ class RunState:
                 return f"the score was still {trend} at the end: {split} {gain}; try more rounds"
         return ""
 
-    def list_scripted_effects(self) -> list[str]:
-        """Describe the missed rounds and the separation that the scenario's incidents explain."""
-        missed = self.missed_rounds.count_by_twin(self.rounds, scripted=True)
-        effects = [describe_missed_rounds(missed)] if missed else []
-        if self.status in ("done", "degraded") and self._is_separation_scripted():
-            effects += self.influence.list_warnings()
-        return effects
-
-    def _is_separation_scripted(self) -> bool:
+    def is_separation_scripted(self) -> bool:
         """Return whether only scripted incidents can have left twins unheard or separate."""
         is_connected = self.facts.cloud or self.facts.topology.get("diameter") is not None
         has_other_misses = self.missed_rounds.count_by_twin(self.rounds, scripted=False)
@@ -437,36 +434,6 @@ class RunState:
             for incidents, end in clocks
             for one in incidents
         )
-
-    def list_warnings(self) -> list[str]:
-        """Return warnings about unscripted misses, robustness and insufficient training."""
-        warnings = list(self.facts.robustness.get("warnings", ()))
-        unscripted = self.missed_rounds.count_by_twin(self.rounds, scripted=False)
-        if missed := describe_missed_rounds(unscripted):
-            if self.site and unscripted.keys() - {row.name for row in self.local_twin_statuses}:
-                # A site cannot tell a peer's outage from the loss of its own connection.
-                missed = f"as seen from this site, {missed}. The cause may be at either end"
-            warnings.append(missed)
-        if missed or not self.status:  # a prediction that did not come true is of no interest
-            warnings += self.facts.deadline_warnings
-        if self.status in ("done", "degraded") and not self._is_separation_scripted():
-            warnings += self.influence.list_warnings()
-        if self.facts.unequal_shares:
-            warnings.append(self.facts.unequal_shares)
-        problem, degrades = self.diagnose_validation_scores()
-        if problem and not degrades:
-            warnings.append(problem)
-        elif unfinished := self.diagnose_convergence():
-            warnings.append(unfinished)
-        if counts := self.accepted_nobody:
-            twin, most = min(counts.items(), key=lambda item: (-item[1], item[0]))
-            warnings.append(
-                f"{codes.NOT_ROBUST} the aggregation rule rejected every update in"
-                f" {format_count(counts.total(), 'merge')} of"
-                f" {format_count(len(counts), 'twin')}, most often at {twin} ({most} of"
-                f" {self.rounds} rounds): a twin then trains only locally"
-            )
-        return warnings
 
     def round_number(self, number: int) -> int:
         """Convert the round number of an event to one that counts from 1."""
@@ -542,6 +509,7 @@ class RunState:
 
     def _on_run_planned(self, event: events.RunPlanned) -> None:
         self.plan = event
+        self.data_notes = event.data_notes
         self.metrics = MetricSet.from_list(event.metrics)
         facts = self.facts = PlanInfo.from_mapping(event.facts)
         self.influence = InfluenceTracker(facts)
@@ -657,6 +625,7 @@ class RunState:
         row.activity = "merged"
         row.partners = tuple(sorted(name for name in event.weights if name != event.twin))
         row.staleness = event.staleness
+        self.has_merged |= bool(row.partners)
         # Count merges in which a robust rule gave every update zero weight, and warn the first
         # time.
         has_rule = self.facts.robustness.get("tolerates") and event.twin not in self.attackers
@@ -669,6 +638,7 @@ class RunState:
     def _on_records_merged(self, event: events.RecordsMerged) -> None:
         if event.twin in self.attackers:
             return
+        self.has_merged |= event.used > 1
         for finding in self.records.record_merge(event):
             self._add_note(event.t, "warn", finding, kind=finding)
 

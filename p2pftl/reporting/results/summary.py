@@ -44,7 +44,6 @@ class RunSummary:
         consensus_distance: float | None = None,
         versions: Mapping[str, str] | None = None,
         local_baseline: RunSummary | None = None,
-        reasons: Sequence[str] = (),
     ) -> SummaryDict:
         """Return the content of summary.json.
 
@@ -74,7 +73,6 @@ class RunSummary:
             consensus_distance: mean squared distance of the twins' shared parameters from their
                 mean
             versions: package -> version
-            reasons: why status is not "done"
         """
         run_state = self.last_state
         metrics = run_state.metrics
@@ -108,8 +106,7 @@ class RunSummary:
             "missed_rounds": run_state.missed_rounds.count_by_twin(run_state.rounds),
             "degraded": run_state.degraded,
             "status": run_state.status or "interrupted",
-            "reasons": list(reasons),
-            "data_notes": list(run_state.plan.data_notes) if run_state.plan else [],
+            "data_notes": list(run_state.data_notes),
             "synthetic": bool(run_state.plan and run_state.plan.synthetic),
             "twins": twins,
             "mean": average_metrics([twin["test"] for twin in honest.values()], metrics),

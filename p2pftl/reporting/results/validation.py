@@ -41,13 +41,13 @@ LEAST_GAIN = 0.002
 LATE_SHARE = 0.1
 
 _COLLAPSED = "the validation scores collapsed: the last models are far below earlier ones"
-_AT_CHANCE = "the models are no better than chance on the validation data"
+AT_CHANCE = "the models are no better than chance on the validation data"
 _NOT_JUDGED = "not judged: the validation scores are low, but too few patients were scored to tell"
-_ONLY_RANKS = (
-    "the models rank the validation patients better than chance, but their most probable class is"
-    " of little use; check the confusion matrix and the threshold"
+ONLY_RANKS = (
+    "the models can rank the validation patients, but their most probable class is of little use;"
+    " check the confusion matrix and the threshold"
 )
-_PROBLEMS = {"better": "", "only_ranks": _ONLY_RANKS, "unproven": _NOT_JUDGED, "chance": _AT_CHANCE}
+_PROBLEMS = {"better": "", "only_ranks": ONLY_RANKS, "unproven": _NOT_JUDGED, "chance": AT_CHANCE}
 
 Scores = Mapping[str, Mapping[str, Any]]
 """The validation metrics of one round, by twin."""
@@ -88,7 +88,7 @@ def diagnose_validation_scores(
     else:
         return "", False
     if verdict == _COLLAPSED or is_final or last + 1 >= MIN_ROUNDS:
-        return verdict, verdict in (_COLLAPSED, _AT_CHANCE)
+        return verdict, verdict in (_COLLAPSED, AT_CHANCE)
     if verdict in ("", _NOT_JUDGED):
         return "", False
     return f"{verdict}; the run may be too short", False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import astuple, replace
 from statistics import fmean
@@ -69,9 +68,7 @@ def join_folds(folds: Sequence[RunResult]) -> RunResult:
             if all(key in fold.partial_scores for fold in folds)
         },
         suspects=frozenset().union(*(fold.suspects for fold in folds)),
-        is_unconverged=any(fold.is_unconverged for fold in folds),
-        data_notes=tuple(dict.fromkeys(note for fold in folds for note in fold.data_notes)),
-        missed_rounds=_add_missed_rounds(folds),
+        findings=[found for fold in folds for found in fold.findings],
         confounding=_join_confounding(folds, predictions),
         epsilon=max(fold.epsilon for fold in folds),
     )
@@ -98,14 +95,6 @@ def _can_join_predictions(folds: Sequence[RunResult]) -> bool:
 
 def _concatenate(tables: Sequence[PredictionTable | None]) -> PredictionTable | None:
     return PredictionTable.concatenate([*filter(None, tables)]) if all(tables) else None
-
-
-def _add_missed_rounds(folds: Sequence[RunResult]) -> dict[str, Counter[str]]:
-    totals: dict[str, Counter[str]] = {}
-    for fold in folds:
-        for twin, causes in fold.missed_rounds.items():
-            totals.setdefault(twin, Counter()).update(causes)
-    return totals
 
 
 def _join_confounding(

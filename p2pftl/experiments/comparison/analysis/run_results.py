@@ -14,6 +14,9 @@ from statistics import fmean
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.core.findings import (
+    Finding,
+)
 from p2pftl.core.intervals import Estimate, average_estimates
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.experiments.comparison.analysis.predictions import (
@@ -119,16 +122,13 @@ class RunResult:
         partial_scores: metrics that are reported by part and patient, the means over the twins
         suspects: participants that were suspected of attacks
         epsilon: maximum epsilon that a twin spent with DP-SGD; 0 without DP-SGD
-        is_unconverged: whether the trained head was still improving at the end of the run
-        data_notes: notes on skipped, converted or guessed data
+        findings: the findings of the run, or of each of its folds
         confounding: how far the site explains the labels and the predictions
         site_score_sums: the result of `sum_scores_by_site`, by site name
-        missed_rounds: number of rounds that twins missed, by twin and cause
         group: unit that the data split keeps together, see `PlanFacts.split_unit`
         unit: unit that is scored and that `test_images` counts, such as "image" or "study"
         fold_values: the `values` of each fold of a cross-validation; otherwise empty
         headline: the metric of the run's headline
-        is_fallback: whether the headline covers all sites because it is undefined within sites
     """
 
     variant: str
@@ -149,16 +149,13 @@ class RunResult:
     partial_scores: Mapping[str, PerCaseScores] = field(default_factory=dict)
     suspects: frozenset[str] = frozenset()
     epsilon: float = 0.0
-    is_unconverged: bool = False
-    data_notes: tuple[str, ...] = ()
+    findings: Sequence[Sequence[Finding]] = ((),)
     confounding: SiteConfounding | None = None
     site_score_sums: Mapping[str, npt.ArrayLike] = field(default_factory=dict)
-    missed_rounds: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     group: str = "patient"
     unit: str = "image"
     fold_values: Mapping[str, Sequence[float | None]] = field(default_factory=dict)
     headline: Metric | None = None
-    is_fallback: bool = False
     _known: dict[object, Estimate | None] = field(default_factory=dict, init=False, compare=False)
 
     @property
@@ -283,11 +280,9 @@ def collect_run_result(
         partial_scores=average_scores_over_twins(test_scores, facts.data.get("test_patients", ())),
         suspects=frozenset(record.state.suspicion.suspects),
         epsilon=record.state.epsilon,
-        is_unconverged=bool(record.state.diagnose_convergence()),
-        data_notes=tuple(summary.get("data_notes", ())),
+        findings=[record.findings],
         confounding=record.confounding,
         site_score_sums=summary.get("evaluation", {}).get("site_score_sums", {}),
-        missed_rounds=summary.get("missed_rounds", {}),
         group=facts.split_unit,
     )
     if recorded := read_predictions(record, confusions):
@@ -309,7 +304,7 @@ def _compute_values(result: RunResult, metrics: Sequence[str]) -> dict[str, floa
 def _add_headline(result: RunResult, record: RunRecord, twins: TwinSelection) -> RunResult:
     """Add the run's main score to its result, restricted to the sites of the selected twins."""
     metric = record.headline.metric
-    result = replace(result, headline=metric, is_fallback=record.headline.is_fallback)
+    result = replace(result, headline=metric)
     if metric.key in result.metrics:
         return result
     # Keep the results of single patients, which give the paired confidence intervals.

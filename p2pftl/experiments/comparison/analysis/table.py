@@ -7,11 +7,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import numpy as np
 
+from p2pftl.core import codes
+from p2pftl.core.findings import (
+    Finding,
+    Level,
+    sort_findings,
+)
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.utils.terminal_text import format_count, replace_patient_noun
+from p2pftl.experiments.comparison.analysis.findings import merge_findings
 from p2pftl.experiments.comparison.analysis.run_results import (
     ALL_TWINS,
     COST_METRICS,
@@ -32,14 +40,14 @@ from p2pftl.experiments.comparison.analysis.statistics import (
     decide_verdict,
 )
 from p2pftl.experiments.comparison.run_matrix import Variant
+from p2pftl.reporting.results.chance import describe_chance_caveat
+from p2pftl.reporting.results.checks import NOT_BEYOND_CHANCE, parse_note
 from p2pftl.reporting.results.evaluation.headline import (
-    ALL_SITES_NOTE,
     MAY_LEAK,
     SITE_PREFIX,
     list_score_caveats,
     may_divide_patients,
 )
-from p2pftl.reporting.results.missed_rounds import describe_missed_rounds
 
 
 @dataclass(frozen=True)
@@ -200,45 +208,49 @@ class ComparisonResults:
         """Return the finished runs of a variant."""
         return list(self.runs_by_variant[name].values())
 
-    def list_caveats(self) -> list[str]:
-        """Return caveats about the data, missed rounds, convergence, folds and a single seed."""
-        caveats = list(dict.fromkeys(note for run in self.runs for note in run.data_notes))
-        lead = self.headline_metric
-        covers_all_sites = not lead.test and not lead.key.startswith(SITE_PREFIX)
-        if covers_all_sites and any(run.is_fallback for run in self.runs):
-            caveats.append(ALL_SITES_NOTE)
-        caveats += self._list_confounding_warnings()
-        for row in self.finished_variants:
-            runs = self.list_runs(row.name)
-            if missed := describe_missed_rounds(*(run.missed_rounds for run in runs)):
-                caveats.append(f"in {format_count(len(runs), 'run')} of {row.name}, {missed}")
-        caveats += [
-            f"{row.name} had not converged in {count} of its runs: it needs more rounds"
-            for row in self.finished_variants
-            if (count := sum(run.is_unconverged for run in self.list_runs(row.name)))
-        ]
+    @cached_property
+    def findings(self) -> list[Finding]:
+        """The findings of all runs and of the comparison itself, the gravest first."""
+        # The comparison judges these from all runs together.
+        superseded = {codes.NOT_BEYOND_CHANCE, codes.SITE_CONFOUNDED, codes.SINGLE_SEED}
+        if self.folds:  # every patient is tested
+            superseded |= {codes.FEW_TEST_PATIENTS, codes.CLASS_NOT_TESTED, codes.SITES_NOT_SCORED}
+        if self.headline_metric.test or self.headline_metric.key.startswith(SITE_PREFIX):
+            superseded.add(codes.SCORED_ACROSS_SITES)
+        rows = self.tables[self.headline_metric.key]
+        of_runs = {
+            row.variant: [found for run in self.list_runs(row.variant) for found in run.findings]
+            for row in rows
+        }
+        of_variants = {row.variant: [[*self._check_variant(row)]] for row in rows}
+        return sort_findings(
+            [
+                *self._check_repeats(),
+                *merge_findings(of_variants),
+                *merge_findings(of_runs, superseded),
+            ]
+        )
+
+    def _check_repeats(self) -> Iterator[Finding]:
         if self.folds:
             scope = (
                 "intervals over patients cover other test patients of these sites, not other"
                 " training patients or hospitals; so they are somewhat narrow for a claim about a"
                 " method"
             )
-            caveats.append(self.replace_patient_noun(scope))
+            yield Finding(codes.TEST_SITES, Level.NOTE, self.replace_patient_noun(scope))
         elif len(self.seeds) == 1:
-            caveats.append("one seed cannot show a difference: another seed may give other results")
-        return caveats
+            text = "one seed cannot show a difference: another seed may give other results"
+            yield Finding(codes.SINGLE_SEED, Level.WARNING, text)
 
-    def _list_confounding_warnings(self) -> list[str]:
-        """Return the warnings of site confounding, judging each variant by its median seed."""
-        variants: dict[str, list[str]] = {}
-        for row in self.finished_variants:
-            found = [run.confounding for run in self.list_runs(row.name) if run.confounding]
-            if not found:
-                continue
+    def _check_variant(self, row: VariantRow) -> Iterator[Finding]:
+        """Judge chance by a variant's interval, and site confounding by its median seed."""
+        if describe_chance_caveat(row.metric, row.interval):
+            yield NOT_BEYOND_CHANCE
+        if found := [run.confounding for run in self.list_runs(row.variant) if run.confounding]:
             found.sort(key=lambda one: one.site_share or 0.0)
             for warning in found[len(found) // 2].list_warnings():
-                variants.setdefault(warning, []).append(row.name)
-        return [f"{warning} ({', '.join(names)})" for warning, names in variants.items()]
+                yield parse_note(warning, codes.SITE_CONFOUNDED, Level.WARNING)
 
     def format_variant_name(self, name: str) -> str:
         """Return a variant's name, with an asterisk if its conditions differ from the baseline."""

@@ -9,6 +9,9 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, describe_os_error
+from p2pftl.core.findings import (
+    format_findings,
+)
 from p2pftl.core.metrics import HEADLINE_SIZE
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.experiments.comparison.analysis.gap import describe_gap_to_pooled
@@ -18,6 +21,7 @@ from p2pftl.experiments.comparison.output import figures, tables
 from p2pftl.experiments.comparison.output.html_report import ComparisonInfo, render_comparison_page
 from p2pftl.reporting.report.figures.folder import remove_figures
 from p2pftl.reporting.report.terminal.console import format_table
+from p2pftl.reporting.results.formatting import format_sentence
 from p2pftl.reporting.results.table import Table, escape_markdown
 
 HTML_FILE = "compare.html"
@@ -74,7 +78,7 @@ def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Ite
     yield from (
         describe_gap_to_pooled(*item) for item in results.compute_closed_gap_fractions().items()
     )
-    yield from (f"note {caveat}" for caveat in results.list_caveats())
+    yield from format_findings(results.findings, "in the report")
     yield from (f"{run} failed: {reason}" for run, reason in info.failed.items())
 
 
@@ -134,14 +138,14 @@ def format_breakdown_csv(results: ComparisonResults) -> str:
 def format_markdown_tables(results: ComparisonResults) -> str:
     """Return the tables for a paper in GitHub's Markdown."""
     blocks = [table.to_markdown() for _, table in _list_paper_tables(results)]
-    notes = [f"Note: {escape_markdown(caveat)}.\n" for caveat in results.list_caveats()]
+    notes = [f"{escape_markdown(format_sentence(str(one)))}\n" for one in results.findings]
     return "\n".join(blocks + notes)
 
 
 def format_latex_tables(results: ComparisonResults) -> str:
     """Return the result tables as LaTeX floats, which need the booktabs package."""
     head = "% Written by p2pftl. Needs \\usepackage{booktabs}.\n"
-    head += "".join(f"% Note: {' '.join(caveat.split())}.\n" for caveat in results.list_caveats())
+    head += "".join(f"% {' '.join(str(one).split())}\n" for one in results.findings)
     return "\n".join([head, *(table.to_latex(key) for key, table in _list_paper_tables(results))])
 
 

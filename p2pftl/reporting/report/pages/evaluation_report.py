@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 
+from p2pftl.core import codes
 from p2pftl.core.events import RunPlanned
+from p2pftl.core.findings import (
+    Level,
+    sort_findings,
+)
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.utils.terminal_text import pluralize
 from p2pftl.reporting.report.figures.catalog import list_test_figures
@@ -17,16 +23,44 @@ from p2pftl.reporting.report.narrative import describe_detections, list_classifi
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.report.pages import detection, performance, verdict
 from p2pftl.reporting.results.chance import describe_chance_caveat
+from p2pftl.reporting.results.checks import TEST_CHECKS, Rule
 from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
-    FEW_TEST_PATIENTS,
+    Headline,
 )
 from p2pftl.reporting.results.evaluation.predictions import MAX_SUBGROUPS
+from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.finished_run import RunRecord
-from p2pftl.reporting.results.formatting import format_count, format_sentence
+from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.history import build_history
 from p2pftl.reporting.results.summary import SummaryDict
 from p2pftl.reporting.results.table import Table
+
+_CHECKS = (
+    *TEST_CHECKS,
+    Rule(codes.UNFAMILIAR_DATA, Level.WARNING, lambda run: run.summary["warnings"]),
+    Rule(
+        codes.SYNTHETIC_DATA,
+        Level.NOTE,
+        "the model was trained on synthetic images",
+        when=lambda run: run.summary["model"]["synthetic"] and not run.is_synthetic,
+    ),
+    Rule(
+        codes.PATIENT_IDENTITY,
+        Level.NOTE,
+        lambda run: (
+            f"the data name no patients, so each {run.facts.split_unit} counts as one, and"
+            " the intervals may be too narrow"
+        ),
+        when=lambda run: run.facts.split_unit != "patient",
+    ),
+    Rule(codes.MODEL_NOTE, Level.NOTE, lambda run: run.summary["caveats"]),
+    Rule(
+        codes.TEST_SITES,
+        Level.NOTE,
+        "whether the model has learnt from any of these patients was not checked",
+    ),
+)
 
 
 def render_evaluation_report(document: SummaryDict) -> str:
@@ -67,8 +101,7 @@ def describe_evaluation(document: SummaryDict) -> Iterator[str]:
             yield f"{name} {value} ({detail})" if detail else f"{name} {value}"
     if run.detector and "by_scan" in run.detector:
         yield from _describe_scans(run.detector)
-    yield from (f"note {note}" for note in (*document["data_notes"], *_list_limits(run)))
-    yield from (f"warning {warning}" for warning in document["warnings"])
+    yield from map(str, run.findings)
 
 
 def _describe_scans(detector: SummaryDict) -> Iterator[str]:
@@ -87,10 +120,16 @@ def _make_record(document: SummaryDict) -> RunRecord:
     planned = RunPlanned(
         t=0.0, name=name, seed=0, rounds=0, classes=tuple(document["classes"]),
         synthetic=data["synthetic"], facts={"twins": {}, "data": data},
+        data_notes=tuple(document["data_notes"]),
     )  # fmt: skip
     metrics = document["evaluation"].get("metrics") or MetricSet((AUROC,)).to_list()
     summary = {**document, "name": name, "twins": {}, "metrics": metrics}
-    return RunRecord(Path(), summary, build_history([(0.0, planned)]))
+    run = RunRecord(Path(), summary, build_history([(0.0, planned)]))
+    auroc = run.classifier.get("by_image", {}).get("auroc")
+    summary["headline"] = Headline(AUROC, "all", auroc).to_dict()
+    found = (finding for check in _CHECKS for finding in check(Evidence(run.state, summary)))
+    summary["findings"] = [*map(asdict, sort_findings(found))]
+    return run
 
 
 def _name_cases(run: RunRecord) -> str:
@@ -132,26 +171,7 @@ def _judge_model(run: RunRecord) -> verdict.RunAssessment:
     else:
         figures = _list_key_figures(run)
         quality = f"On {_count_data(run)}, the model's {figures[0].name} is {figures[0].value}."
-    faults = [*map(format_sentence, run.summary["warnings"])]
-    return verdict.RunAssessment((quality, ""), figures[:4], faults, [*_list_limits(run)])
-
-
-def _list_limits(run: RunRecord) -> Iterator[str]:
-    data = run.summary["data"]
-    yield from verdict.list_classifier_caveats(run)
-    if run.synthetic:
-        yield "The images are synthetic, so the results do not apply to real patients."
-    elif run.summary["model"]["synthetic"]:
-        yield "The model was trained on synthetic images."
-    if data["group"] != "patient":
-        yield (
-            f"The data name no patients, so each {data['group']} counts as one, and the intervals"
-            " may be too narrow."
-        )
-    if data["patients"] < FEW_TEST_PATIENTS:
-        yield f"With {format_count(data['patients'], data['group'])} the figures are uncertain."
-    yield from map(format_sentence, run.summary["caveats"])
-    yield "Whether the model has learnt from any of these patients was not checked."
+    return verdict.RunAssessment((quality, ""), figures[:4])
 
 
 def _tabulate_task(run: RunRecord) -> dict[str, list[Table]]:

@@ -122,20 +122,10 @@ def group_thresholds(run: RunRecord) -> dict[str, list[Mapping[str, object]]]:
     return groups
 
 
-def split_data_notes(run: RunRecord) -> tuple[list[str], list[tuple[str, str]]]:
-    """Separate the notes about excluded data from the other notes on data loading.
-
-    The other notes are returned as (text, code).
-    """
-    left_out = []
-    others = []
-    for note in run.summary.get("data_notes", ()):
-        if match := _LEFT_OUT.fullmatch(note):
-            left_out.append(" ".join(filter(None, match.groups())))
-        else:  # at a site, the name of a twin comes first
-            code, _, text = re.sub(r"^(\S+:) (\S+)", r"\2 \1", note).partition(" ")
-            others.append((text, code))
-    return left_out, others
+def list_excluded_data(run: RunRecord) -> list[str]:
+    """Return the notes on the data that were left out while loading, for the flow chart."""
+    matches = map(_LEFT_OUT.fullmatch, run.summary.get("data_notes", ()))
+    return [" ".join(filter(None, match.groups())) for match in matches if match]
 
 
 def tabulate_score_breakdowns(run: RunRecord) -> Iterator[tuple[Metric, str, Table]]:

@@ -6,6 +6,11 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from p2pftl.core import codes
+from p2pftl.core.findings import (
+    Finding,
+    Level,
+)
 from p2pftl.core.utils.terminal_text import replace_patient_noun
 from p2pftl.reporting.results import audit, privacy
 from p2pftl.reporting.results.finished_run import RunRecord
@@ -50,6 +55,12 @@ class Audit:
     table: Table
     legend: Mapping[str, str]
     notes: Sequence[str]
+
+    @property
+    def finding(self) -> Finding:
+        """The audit's conclusion. It is made after the run, so summary.json does not have it."""
+        level = Level.WARNING if self.exposes_patients else Level.NOTE
+        return Finding(codes.PATIENTS_EXPOSED, level, f"privacy audit: {self.verdict[0]}")
 
 
 MAX_REFUSALS = 24

@@ -8,6 +8,9 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
+from p2pftl.core.findings import (
+    sort_findings,
+)
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.reporting.report import narrative
 from p2pftl.reporting.report.figures.catalog import list_run_figures
@@ -93,7 +96,8 @@ def render_run_report(run: RunRecord) -> str:
         "run/report.html",
         f"{run.title}: p2pftl report{federation}",
         run=run,
-        verdict=assess_run(run, audit),
+        verdict=assess_run(run),
+        findings=sort_findings([*run.findings, audit.finding]) if audit else run.findings,
         story=tell_story(run),
         replay=build_replay(run),
         script=REPLAY_SCRIPT,

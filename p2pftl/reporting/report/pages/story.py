@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from p2pftl.core.findings import (
+    Level,
+    select_findings,
+)
 from p2pftl.reporting.report.narrative import describe_attacks, describe_incident
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count, format_sentence
-from p2pftl.reporting.results.suspicion import abbreviate_names
 
 MAX_TOLD_INCIDENTS = 4
 
@@ -21,12 +24,10 @@ def tell_story(run: RunRecord) -> list[str]:
     story += [one["text"] for one in run.facts.round_incidents[: MAX_TOLD_INCIDENTS - len(story)]]
     if untold := len(spans) + len(run.facts.round_incidents) - len(story):
         story.append(f"The timeline below has {format_count(untold, 'more incident')}.")
-    effects = [*_list_quarantines(run)][:MAX_TOLD_INCIDENTS] + run.state.list_scripted_effects()
+    effects = [*_list_quarantines(run)][:MAX_TOLD_INCIDENTS]
+    effects += [finding.text for finding in select_findings(run.findings, Level.SCRIPTED)]
     if run.state.attackers:
         story.append(describe_attacks(run.state))
-        if caught := abbreviate_names(run.state.suspicion.suspects & run.state.attackers.keys()):
-            effects.append(f"suspected attackers: {caught}")
-        effects += _list_caught_records(run)
     return [*story, *map(format_sentence, effects)]
 
 
@@ -36,11 +37,3 @@ def _list_quarantines(run: RunRecord) -> Iterator[str]:
         if scanner and device.quarantines and run.state.rows[name].has_scripted_fault:
             withheld = format_count(scanner.updates_withheld, "update")
             yield f"the scanner of {name} was quarantined, and its twin withheld {withheld}"
-
-
-def _list_caught_records(run: RunRecord) -> Iterator[str]:
-    records = run.state.records
-    attackers = run.state.attackers.keys()
-    yield from records.list_suspicious_records(ignored=records.suspects - attackers)
-    if records.left_out and records.left_out <= attackers:
-        yield records.describe_left_out_records()

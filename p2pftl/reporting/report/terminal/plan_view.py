@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from rich.console import Console
@@ -11,8 +11,15 @@ from rich.text import Text
 
 from p2pftl.core.events import RunPlanned
 from p2pftl.core.events.facts import SourceTaskInfo, TopologyInfo
+from p2pftl.core.findings import (
+    Level,
+    format_findings,
+    select_findings,
+)
 from p2pftl.reporting.report.terminal.console import TerminalConsole, make_rich_table
+from p2pftl.reporting.results.checks import assess
 from p2pftl.reporting.results.evaluation.confounding import assess_site_confounding
+from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.formatting import (
     format_bytes,
     format_count,
@@ -21,8 +28,9 @@ from p2pftl.reporting.results.formatting import (
     format_twin_data,
 )
 from p2pftl.reporting.results.plan_facts import PlanInfo
-from p2pftl.reporting.results.privacy import describe_planned_privacy, list_noise_warnings
+from p2pftl.reporting.results.privacy import describe_planned_privacy
 from p2pftl.reporting.results.profiles import Profiles, tabulate_profiles_for_terminal
+from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.secure_aggregation import describe_secure_sum
 from p2pftl.reporting.results.table import Cell, Table
 
@@ -38,17 +46,24 @@ def print_plan(
     security: str = "",
     profiles: Profiles | None = None,
     wall_time: str = "",
+    notes: Sequence[str] = (),
 ) -> None:
-    """Print the topology, twins, data, predicted cost and incidents of a planned run.
+    """Print what decides trust in a planned run, then its graph, data, cost and incidents.
 
     Args:
         console: where to print, standard output if None
         packing: how the twins would be packed into Ray actors on this machine
         security: how messages are signed, encrypted and filtered
         wall_time: how long the run would take on this machine
+        notes: lines on how the scenario file was read
     """
     screen = console or TerminalConsole()
-    facts = PlanInfo.from_mapping(plan.facts)
+    state = RunState()
+    state.apply_event(plan)
+    facts = state.facts
+    findings = assess(Evidence(state))
+    screen.print(Text(_describe_experiment(plan, facts), "bold"), soft_wrap=True)
+    _print_findings(screen, [*format_findings(findings, "at the end"), *notes])
     if source := facts.source:
         screen.print(Text("first ", "bold").append(_describe_source_run(source), "not bold"))
     lines = _list_overview(plan, facts, method, packing, security, wall_time)
@@ -74,21 +89,23 @@ def print_plan(
     screen.print("incidents" if incidents else "no incidents", style="italic")
     if incidents:
         screen.print(make_rich_table(Table((">", ""), incidents)))
-    for note in (
-        *facts.topology.get("notes", ()),
-        *facts.model.get("notes", ()),
-        *(facts.predicted.get("notes", ()) if facts.predicted else ()),
-        *filter(None, [facts.unequal_shares]),
-        *plan.data_notes,
-    ):
-        screen.print(Text("note ", "yellow").append(note, "default"), soft_wrap=True)
-    warnings = [*facts.deadline_warnings, *facts.robustness.get("warnings", ())]
-    if confounding := assess_site_confounding(facts.data.get("site_labels", {})):
-        warnings += confounding.list_warnings()
-    for warning in (*warnings, *list_noise_warnings(facts)):
-        screen.print(
-            Text("warning ", "bold red").append(warning, "not bold default"), soft_wrap=True
-        )
+    _print_findings(screen, [*map(str, select_findings(findings, Level.ROUTINE))])
+
+
+def _print_findings(screen: Console, lines: Sequence[str]) -> None:
+    for line in map(Text, lines):
+        line.highlight_regex("^(problem|warning)", "bold red")
+        line.highlight_regex("^note", "yellow")
+        screen.print(line, soft_wrap=True)
+
+
+def _describe_experiment(plan: RunPlanned, facts: PlanInfo) -> str:
+    """Say in plain words who learns what, and on how many patients that is tested."""
+    goal = f"{format_count(len(facts.twins), 'twin')} will learn {plan.goal}".strip()
+    return (
+        f"{goal}. Of {format_count(facts.data['patients'], facts.split_unit)},"
+        f" {facts.count_held_out_patients():,} are kept out of training to test the result."
+    )
 
 
 def _describe_source_run(source: SourceTaskInfo) -> str:

@@ -35,6 +35,8 @@ TRANSFER = "transfer"
 SITE_PREFIX = "site_"
 FEW_TEST_PATIENTS = 30
 MAY_LEAK = "not split by patient"
+NO_VERDICT = f"no verdict, {MAY_LEAK}"
+UNCLEAR = "no clear difference"
 ALL_SITES_NOTE = (
     "the result scores every model on the test set of all sites, not within sites, because too few"
     " sites have test cases that allow a score of their own"
@@ -108,6 +110,23 @@ class EvaluatedRun(NamedTuple):
 def may_divide_patients(split_unit: str) -> bool:
     """Return whether a split by this unit may put one patient into training and test."""
     return split_unit != "patient"
+
+
+def classify_difference(difference: Sequence[Any], headline: Headline) -> str:
+    """Judge from its confidence interval whether a score difference is a real change.
+
+    Returns:
+        "better" or "worse" if the interval excludes 0, else "same" or `UNCLEAR`. A split that
+        may leak gets `NO_VERDICT` instead of the first two.
+    """
+    value, low, high = difference
+    if not value and low is None:
+        return "same"
+    if low is None or low <= 0 <= high:
+        return UNCLEAR
+    if headline.may_leak:
+        return NO_VERDICT
+    return "better" if headline.metric.is_better(value, 0.0) else "worse"
 
 
 def list_score_caveats(
