@@ -29,7 +29,7 @@ class Finding:
     """One fact that bears on a result.
 
     Attributes:
-        code: stable code, such as "E348", which the reference of error codes explains
+        code: stable code, such as E348, which the reference of error codes explains
         level: "problem", "warning", "note", "scripted" or "routine"
         text: the fact, without a capital or a full stop. Its wording may change.
         in_card: whether every model card states it. A card leaves the site, so the finding must

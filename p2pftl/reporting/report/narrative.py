@@ -49,20 +49,6 @@ def describe_setup(history: RunHistory) -> str:
     return f"{first}. Each twin kept its images to itself. {_describe_exchange(state)}"
 
 
-def describe_attacks(state: RunState) -> str:
-    """Describe the scripted attacks, and which attackers were noticed."""
-    attackers = set(state.attackers)
-    suspects = state.suspicion.suspects | state.records.suspects
-    noticed, unnoticed = (
-        join_names(sorted(s)) for s in (attackers & suspects, attackers - suspects)
-    )
-    outcome = f"No twin suspected {unnoticed}"
-    if noticed:
-        outcome = f"The others suspected {noticed}" + (f", not {unnoticed}" if unnoticed else "")
-    script = "; ".join(state.facts.attack_script)
-    return f"In this scenario, {script}. {outcome}. The scores cover only the honest twins."
-
-
 def describe_source_task(facts: SourceTaskInfo) -> str:
     """Describe the source task and which parts of its model the twins started from."""
     kind = "synthetic images" if facts["synthetic"] else "images"
@@ -109,8 +95,6 @@ def list_classifier_rates(
         yield f"accuracy {accuracy} on {cases}"
     positive = classifier["positive_class"]
     scope = ", mean over classes" if positive is None else f" for {positive}"
-    if classifier["positive_assumed"]:
-        scope += " (a guess: set evaluate.positive_class)"
     yield f"sensitivity {format_estimate(scores['sensitivity'])}{scope}"
     yield f"specificity {format_estimate(scores['specificity'])}"
 

@@ -36,12 +36,6 @@ from p2pftl.reporting.results.validation import AT_CHANCE, ONLY_RANKS
 
 Check = Callable[[Evidence], Iterable[Finding]]
 
-NOT_BEYOND_CHANCE = Finding(
-    codes.NOT_BEYOND_CHANCE,
-    Level.WARNING,
-    "the test does not show that the model is better than guessing",
-)
-
 # At a site, the name of a twin stands before the code.
 _NOTE = re.compile(r"(?:(?P<twin>\S+: )?(?P<code>E\d{3}) )?(?P<text>.*)", re.DOTALL)
 _GRAVE_DATA_CODES = (codes.TOO_FEW_CLASSES, codes.SCANNER_MISMATCH, codes.IMPLAUSIBLE_HU)
@@ -107,7 +101,8 @@ def _check_chance(run: Evidence) -> Iterator[Finding]:
         text = f"{validation} (docs/reference/run-folder.md#runs-that-learn-nothing)"
         yield Finding(codes.LEARNT_NOTHING, Level.PROBLEM, text)
     elif describe_chance_caveat(headline.metric, limits):
-        yield NOT_BEYOND_CHANCE
+        text = "the test does not show that the model is better than guessing"
+        yield Finding(codes.NOT_BEYOND_CHANCE, Level.WARNING, text)
     elif not is_proven or validation.startswith(ONLY_RANKS):
         yield Finding(codes.WEAK_VALIDATION, Level.WARNING, validation)
 
@@ -179,8 +174,10 @@ def _describe_lost_twins(run: Evidence) -> str:
 
 def _describe_unfinished_twins(run: Evidence) -> str:
     rows = run.state.honest_twin_statuses
-    names = join_names(row.name for row in rows if row.round < run.state.rounds)
-    return names and f"{names} did not finish all rounds"
+    early = sum(row.round < run.state.rounds for row in rows)
+    return (
+        f"{early} of {format_count(len(rows), 'twin')} did not finish all rounds" if early else ""
+    )
 
 
 def _check_missed_rounds(run: Evidence) -> Iterator[Finding]:
@@ -224,6 +221,12 @@ def _check_suspects(run: Evidence) -> Iterator[Finding]:
             yield Finding(codes.SUSPICIOUS_RECORD, level, text, in_card=True)
     level = Level.SCRIPTED if records.left_out <= attackers else Level.WARNING
     yield Finding(codes.HARMFUL_RECORD, level, records.describe_left_out_records())
+
+
+def _describe_unnoticed_attackers(run: Evidence) -> str:
+    suspects = run.state.suspicion.suspects | run.state.records.suspects
+    names = abbreviate_names(run.state.attackers.keys() - suspects)
+    return names and f"no twin suspected {names}"
 
 
 def _list_network_notes(run: Evidence) -> list[str]:
@@ -347,7 +350,7 @@ CHECKS: list[Check] = [
     Rule(
         codes.NOT_CONVERGED,
         Level.NOTE,
-        lambda run: run.state.diagnose_convergence() or run.state.describe_rising_score(),
+        lambda run: run.state.describe_rising_score(),
         when=lambda run: not run.state.diagnose_validation_scores()[1],
     ),
     Rule(codes.ENDED_EARLY, Level.NOTE, lambda run: run.state.describe_early_stop()),
@@ -360,11 +363,17 @@ CHECKS: list[Check] = [
     # Attacks and privacy
     Rule(
         codes.SCRIPTED_ATTACK,
-        Level.NOTE,
+        Level.SCRIPTED,
         lambda run: [f"the run is attacked, as scripted: {one}" for one in run.facts.attack_script],
         in_card=True,
     ),
     _check_suspects,
+    Rule(
+        codes.SUSPECTED_ATTACKER,
+        Level.SCRIPTED,
+        _describe_unnoticed_attackers,
+        when=lambda run: run.summary,
+    ),
     Rule(codes.NOT_ROBUST, Level.WARNING, lambda run: run.facts.robustness.get("warnings", ())),
     Rule(
         codes.NOT_ROBUST,

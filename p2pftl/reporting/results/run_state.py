@@ -30,7 +30,6 @@ from p2pftl.reporting.results.secure_aggregation import SecureSumCounts
 from p2pftl.reporting.results.suspicion import SuspicionTracker
 from p2pftl.reporting.results.validation import (
     describe_late_gain,
-    diagnose_convergence,
     diagnose_validation_scores,
 )
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
@@ -401,22 +400,17 @@ class RunState:
             self._validation, self.metrics.leading, samples, is_final=is_final, patients=patients
         )
 
-    def diagnose_convergence(self) -> str:
-        """Return a warning if a head on frozen features was still improving, else ""."""
-        if self.early_stop or not self.facts.model.get("is_linear_probe"):
-            return ""
-        metric = self.metrics["loss"] if "loss" in self.metrics.keys else self.metrics.leading
-        return diagnose_convergence(self._validation, metric)
-
     def describe_rising_score(self) -> str:
-        """Say that the leading metric of any task was still improving at the end, or return ""."""
+        """Say that the main score or a linear head's loss was still improving, or return ""."""
         if self.early_stop or self.records.last:  # more rounds do not change a closed-form head
             return ""
-        metric = self.metrics.leading
-        trend = "rising" if metric.higher_is_better else "improving"
-        for split, history in (("validation", self._validation), ("test", self._tests)):
+        lead = self.metrics.leading
+        curves = [("validation", self._validation, lead), ("test", self._tests, lead)]
+        if self.facts.model.get("is_linear_probe") and "loss" in self.metrics.keys:
+            curves.append(("validation", self._validation, self.metrics["loss"]))  # it is convex
+        for split, history, metric in curves:
             if gain := describe_late_gain(history, metric):
-                return f"the score was still {trend} at the end: {split} {gain}; try more rounds"
+                return f"training has not converged: {split} {gain}; try more rounds"
         return ""
 
     def is_separation_scripted(self) -> bool:

@@ -65,5 +65,4 @@ class SecureSumCounts:
 def describe_secure_sum(facts: PlanInfo) -> str:
     """Describe the guarantee that secure aggregation gives in a planned run."""
     assert facts.secure_aggregation is not None
-    promise = f"only sums of at least {facts.secure_aggregation['k']} sites are revealed"
-    return promise if facts.privacy else f"{promise}; {NOT_PRIVATE}"
+    return f"only sums of at least {facts.secure_aggregation['k']} sites are revealed"

@@ -94,13 +94,6 @@ def diagnose_validation_scores(
     return f"{verdict}; the run may be too short", False
 
 
-def diagnose_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
-    """Return a warning if `metric` still improved in the last quarter of the rounds, else ""."""
-    if not (gain := describe_late_gain(history, metric)):
-        return ""
-    return f"the head has not converged: validation {gain}; raise rounds"
-
-
 def describe_late_gain(history: Mapping[int, Scores], metric: Metric) -> str:
     """Describe how the twins' mean improved after three quarters of the rounds, or return ""."""
     last = max(history, default=0)

@@ -40,8 +40,7 @@ from p2pftl.experiments.comparison.analysis.statistics import (
     decide_verdict,
 )
 from p2pftl.experiments.comparison.run_matrix import Variant
-from p2pftl.reporting.results.chance import describe_chance_caveat
-from p2pftl.reporting.results.checks import NOT_BEYOND_CHANCE, parse_note
+from p2pftl.reporting.results.checks import parse_note
 from p2pftl.reporting.results.evaluation.headline import (
     MAY_LEAK,
     SITE_PREFIX,
@@ -212,17 +211,19 @@ class ComparisonResults:
     def findings(self) -> list[Finding]:
         """The findings of all runs and of the comparison itself, the gravest first."""
         # The comparison judges these from all runs together.
-        superseded = {codes.NOT_BEYOND_CHANCE, codes.SITE_CONFOUNDED, codes.SINGLE_SEED}
+        superseded = {codes.SITE_CONFOUNDED, codes.SINGLE_SEED}
         if self.folds:  # every patient is tested
             superseded |= {codes.FEW_TEST_PATIENTS, codes.CLASS_NOT_TESTED, codes.SITES_NOT_SCORED}
         if self.headline_metric.test or self.headline_metric.key.startswith(SITE_PREFIX):
             superseded.add(codes.SCORED_ACROSS_SITES)
         rows = self.tables[self.headline_metric.key]
+        if all(row.interval for row in rows):  # see `VariantRow.caveats`
+            superseded.add(codes.NOT_BEYOND_CHANCE)
         of_runs = {
             row.variant: [found for run in self.list_runs(row.variant) for found in run.findings]
             for row in rows
         }
-        of_variants = {row.variant: [[*self._check_variant(row)]] for row in rows}
+        of_variants = {row.variant: [[*self._check_confounding(row)]] for row in rows}
         return sort_findings(
             [
                 *self._check_repeats(),
@@ -243,10 +244,8 @@ class ComparisonResults:
             text = "one seed cannot show a difference: another seed may give other results"
             yield Finding(codes.SINGLE_SEED, Level.WARNING, text)
 
-    def _check_variant(self, row: VariantRow) -> Iterator[Finding]:
-        """Judge chance by a variant's interval, and site confounding by its median seed."""
-        if describe_chance_caveat(row.metric, row.interval):
-            yield NOT_BEYOND_CHANCE
+    def _check_confounding(self, row: VariantRow) -> Iterator[Finding]:
+        """Judge the site confounding of a variant by its median seed."""
         if found := [run.confounding for run in self.list_runs(row.variant) if run.confounding]:
             found.sort(key=lambda one: one.site_share or 0.0)
             for warning in found[len(found) // 2].list_warnings():

@@ -9,7 +9,6 @@ from statistics import fmean
 from p2pftl.core.metrics import Metric
 from p2pftl.gossip_lda.heads import OWN, SHARED
 from p2pftl.reporting.report.headline_text import (
-    classify_difference,
     format_confidence_limits,
     format_value,
 )
@@ -19,6 +18,7 @@ from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
     LOCAL,
     Headline,
+    classify_difference,
 )
 from p2pftl.reporting.results.finished_run import MAX_LISTED_TWINS, RunRecord
 from p2pftl.reporting.results.summary import SummaryDict

@@ -23,7 +23,7 @@ from p2pftl.reporting.report.narrative import describe_detections, list_classifi
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.report.pages import detection, performance, verdict
 from p2pftl.reporting.results.chance import describe_chance_caveat
-from p2pftl.reporting.results.checks import TEST_CHECKS, Rule
+from p2pftl.reporting.results.checks import TEST_CHECKS, Check, Rule
 from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
     Headline,
@@ -36,7 +36,7 @@ from p2pftl.reporting.results.history import build_history
 from p2pftl.reporting.results.summary import SummaryDict
 from p2pftl.reporting.results.table import Table
 
-_CHECKS = (
+_CHECKS: Sequence[Check] = (
     *TEST_CHECKS,
     Rule(codes.UNFAMILIAR_DATA, Level.WARNING, lambda run: run.summary["warnings"]),
     Rule(

@@ -8,7 +8,7 @@ from p2pftl.core.findings import (
     Level,
     select_findings,
 )
-from p2pftl.reporting.report.narrative import describe_attacks, describe_incident
+from p2pftl.reporting.report.narrative import describe_incident
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count, format_sentence
 
@@ -26,8 +26,6 @@ def tell_story(run: RunRecord) -> list[str]:
         story.append(f"The timeline below has {format_count(untold, 'more incident')}.")
     effects = [*_list_quarantines(run)][:MAX_TOLD_INCIDENTS]
     effects += [finding.text for finding in select_findings(run.findings, Level.SCRIPTED)]
-    if run.state.attackers:
-        story.append(describe_attacks(run.state))
     return [*story, *map(format_sentence, effects)]
 
 
