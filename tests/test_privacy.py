@@ -205,9 +205,9 @@ def test_killed_ray_actor_is_restarted_and_run_is_marked_degraded(
     assert (twin["incarnation"], twin["rounds"]) == (3 if lost[0].twin == TWIN else 2, 60)
     assert any(f"{lost[0].twin} died" in reason for reason in ran.summary["reasons"])
     assert "in doubt" in ran.page
-    assert re.search(rf"status degraded: .*{lost[0].twin} died", ran.out), (
-        "messages may have been lost with it"
-    )
+    assert re.search(
+        rf"status degraded\n(problem .*\n)*problem E802 {lost[0].twin} died", ran.out
+    ), "messages may have been lost with it"
     assert np.isfinite(ran.summary["mean"]["accuracy"])
 
 

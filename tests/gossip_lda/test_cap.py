@@ -17,9 +17,7 @@ from p2pftl.gossip_lda.checks import MIN_SITES_FOR_CAP, Checks, validate_and_det
 from p2pftl.gossip_lda.record import FactorRecord, add_blocks
 from p2pftl.learning.lda.class_statistics import REGRESSION
 from p2pftl.learning.lda.site_rows import SiteRows
-from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.results.finished_run import load_run
-from p2pftl.reporting.results.formatting import format_sentence
 from p2pftl.reporting.results.lda_provenance import RecordTracker
 from p2pftl.topology.topologies import Ring
 from p2pftl.twin.security.keys import KeyStore
@@ -146,5 +144,5 @@ def test_run_with_capped_site_says_so_in_output_report_and_model_card(
     assert run.summary["records"]["site-0"]["capped"] == ["site-4"]
     note = run.state.records.describe_capped_records()
     assert note in capsys.readouterr().out
-    assert format_sentence(note) in assess_run(run).limits
+    assert note in [finding.text for finding in run.findings]
     assert note in p2pftl.load_model(tmp_path / "run/models/site-0.safetensors").card["caveats"]

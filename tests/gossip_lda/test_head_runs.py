@@ -192,7 +192,7 @@ def test_model_card_warns_if_classifier_was_personalised_in_an_earlier_round() -
             PeersWeighted(t=0, twin=twin, round=0, weights={}, patients=10, is_personalised=is_own)
         )
     cards = add_privacy_and_caveats_to_cards(
-        {name: {"caveats": []} for name in ("east", "west")}, state
+        {name: {"caveats": []} for name in ("east", "west")}, state, []
     )
     assert [card["caveats"] for card in cards.values()] == [[], [BEST_STAYS_AT_SITE]]
 

@@ -9,6 +9,7 @@ from PIL import Image
 from safetensors.numpy import load_file, save_file
 
 import p2pftl
+from p2pftl.core import codes
 from p2pftl.experiments.comparison.bounds import make_reference_variant
 from p2pftl.experiments.comparison.methods import load_methods
 from p2pftl.hospital.live_scenario import make_live_participant_factory, make_scenario_summary
@@ -22,8 +23,7 @@ from p2pftl.learning.standardisation import (
     compute_scaling,
     find_standardised_head,
 )
-from p2pftl.reporting.results.finished_run import load_run
-from p2pftl.reporting.results.validation import diagnose_convergence
+from p2pftl.reporting.results.validation import describe_late_gain
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.twin.security.keys import KeyStore
@@ -84,8 +84,7 @@ def test_unstandardised_head_underfits_and_unconverged_run_warns(file, tmp_path)
     plain = p2pftl.run(file, out=tmp_path / "a", transfer={"standardise": False}, **options)
     assert plain.summary["mean"]["loss"] > 0.6
     slow = p2pftl.run(file, out=tmp_path / "b", training={"lr": 0.002}, **options)
-    state = load_run(slow.path).state
-    assert state.diagnose_convergence() in state.list_warnings()
+    assert codes.NOT_CONVERGED in [finding.code for finding in slow.findings]
 
 
 def test_averaged_feature_statistics_match_pooled_data_despite_untrained_twin(file):
@@ -157,7 +156,7 @@ def test_feature_standardisation_is_off_for_dp_pretrained_and_lda_heads(file, se
 )
 def test_convergence_check_warns_when_loss_still_improves_in_last_rounds(losses, is_flagged):
     history = {round: {"a": {"loss": loss}} for round, loss in enumerate(losses)}
-    assert bool(diagnose_convergence(history, CLASSIFICATION_METRICS["loss"])) == is_flagged
+    assert bool(describe_late_gain(history, CLASSIFICATION_METRICS["loss"])) == is_flagged
 
 
 @pytest.mark.parametrize(

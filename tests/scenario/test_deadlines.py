@@ -108,7 +108,7 @@ def test_comparison_of_runs_reports_rounds_that_a_slow_twin_missed(tmp_path: Pat
     variants = {"patient": {}, "hasty": {"cloud": {"deadline": 100}}}
     file = write_textbook_scenario(tmp_path, variants=variants, seeds=[1], **STRAGGLER)
     result = CliRunner().invoke(app, ["compare", str(file), "--out", str(tmp_path / "out")])
-    assert "hasty, ct-02 missed 3 rounds (cloud.deadline)" in " ".join(result.output.split())
+    assert "ct-02 missed 3 rounds (cloud.deadline) (hasty)" in " ".join(result.output.split())
 
 
 def test_real_deployment_uses_fixed_round_deadlines_instead_of_simulated_ones(

@@ -14,6 +14,10 @@ from scipy import stats
 import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
+from p2pftl.core.findings import (
+    Finding,
+    Level,
+)
 from p2pftl.core.intervals import average_sites, estimate_auroc
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.analysis.folds import join_folds
@@ -66,7 +70,7 @@ def test_merged_fold_predictions_give_same_estimate_as_single_test_set() -> None
     assert (joined.mean, *joined.interval) == pytest.approx((whole.mean, *whole.interval))
 
 
-def test_site_share_and_missed_rounds_cover_all_folds() -> None:
+def test_site_share_and_findings_cover_all_folds() -> None:
     patients = np.arange(80)
     sites = patients // 40
     labels = (patients % 40 < np.where(sites, 28, 12)).astype(int)
@@ -79,14 +83,14 @@ def test_site_share_and_missed_rounds_cover_all_folds() -> None:
             cell(1, np.ones(20, bool), patients[rows]),
             confounding=SiteConfounding(2, 0.7, False),
             site_score_sums=dict(zip("ab", sums, strict=True)),
-            missed_rounds={"a": {"late": number}},
+            findings=[[Finding("E820", Level.WARNING, str(number))]],
         )
         folds.append(fold)
     joined = join_folds(folds)
     assert (
         joined.confounding.site_share == measure_site_effect_fraction(logits, labels, sites) > 0.9
     )
-    assert joined.missed_rounds == {"a": {"late": 6}}
+    assert [finding.text for (finding,) in joined.findings] == ["0", "1", "2", "3"]
 
 
 @pytest.mark.slow

@@ -7,7 +7,10 @@ from dataclasses import replace
 
 import pytest
 
+from p2pftl.core import codes
 from p2pftl.core import events as fact
+from p2pftl.reporting.results.checks import assess
+from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.formatting import (
     format_bytes,
     format_difference,
@@ -275,6 +278,6 @@ def test_live_site_qualifies_missed_rounds_only_for_twins_of_other_sites(missing
     state.apply_event(
         fact.Merged(t=1.0, twin="ct-01", round=0, weights={}, staleness=0.0, missing=(missing,))
     )
-    (warning,) = state.list_warnings()
+    (warning,) = (one.text for one in assess(Evidence(state)) if one.code == codes.MISSED_ROUNDS)
     assert f"{missing} missed 1 round" in warning
     assert ("this site" in warning) == (missing not in live["twins"])

@@ -295,7 +295,7 @@ def test_comparison_report_renders_with_single_seed_and_failed_runs(scenario: Sc
             replace(ABOUT, target=None, failed={"base seed 2": "E304 <too few>"}),
         )
     )
-    assert "one seed" in text
+    assert "One seed" in text
     assert "1 seed cannot show it" in text
     assert "E304 &lt;too few&gt;" in text
     assert "no clear difference for" in text

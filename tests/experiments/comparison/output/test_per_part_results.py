@@ -10,6 +10,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from p2pftl.core import codes
+from p2pftl.core.findings import (
+    Finding,
+    Level,
+)
 from p2pftl.experiments.comparison.analysis.run_results import RunResult
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.output.html_report import ComparisonInfo, render_comparison_page
@@ -107,7 +112,9 @@ def test_comparison_report_shows_per_structure_dice(
 
 def test_comparison_report_names_variants_with_degraded_runs(results: ComparisonResults) -> None:
     info = ComparisonInfo("organs", "comparison", "dice", None, {}, {}, "")
-    assert "degraded" not in render_comparison_page(results, info)
-    runs = [*results.runs[:-1], replace(results.runs[-1], status="degraded")]
+    assert "in doubt" not in render_comparison_page(results, info)
+    died = Finding(codes.PARTICIPANT_LOST, Level.PROBLEM, "ct-01 died")
+    runs = [*results.runs[:-1], replace(results.runs[-1], findings=[[died]])]
     page = render_comparison_page(ComparisonResults(results.variants, runs, "alone"), info)
-    assert "1 run of gossip had problems" in page
+    assert "in doubt" in page
+    assert f"ct-01 died (in 1 of {len(results.seeds)} runs of gossip)" in page

@@ -13,9 +13,13 @@ import pytest
 from safetensors.numpy import load_file, save
 
 from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
+from p2pftl.core.findings import (
+    Finding,
+    Level,
+)
 from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.experiments.runner import run as runner
-from p2pftl.experiments.runner.run_pass import RunProblemCollector
+from p2pftl.experiments.runner.run_pass import RunObserver
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model
@@ -128,12 +132,13 @@ def test_no_transfer_baseline_matches_linear_probe_accuracy_on_trivial_data(tmp_
 def test_degraded_no_transfer_baseline_is_flagged_in_output_and_report(
     target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def list_reasons(self: RunProblemCollector) -> list[str]:
-        return ["ct-01 was lost"] * (tmp_path / "run/no_transfer").exists()
+    def observe(self: RunObserver) -> list[Finding]:
+        lost = Finding("E802", Level.PROBLEM, "ct-01 was lost")
+        return [lost] * (tmp_path / "run/no_transfer").exists()
 
-    monkeypatch.setattr(RunProblemCollector, "list_reasons", list_reasons)
+    monkeypatch.setattr(RunObserver, "observe", observe)
     ran = run_locally(target, "--set", "transfer_baseline=true", out=tmp_path / "run")
-    assert "the baseline without transfer was degraded: ct-01 was lost" in ran.out
+    assert re.search("warning E816 the baseline without transfer .*ct-01 was lost", ran.out)
     assert "without transfer was degraded" in (ran.folder / "report.html").read_text()
 
 

@@ -266,10 +266,9 @@ def test_report_omits_comparison_for_single_twin_and_counts_unfinished_twins(tmp
     assert len(alone.figures) == 1
     run = load_run(save(tmp_path / "lost", lost=True))
     run.state.rows["ct-02"].round = 1
-    lost = assess_run(run)
-    assert lost.faults
-    assert any(re.match("[12] of 8 twins", limit) for limit in lost.limits)
-    assert not any("merged" in limit for limit in lost.limits)
+    assert run.findings[0].level == "problem"
+    assert any(re.match("[12] of 8 twins", finding.text) for finding in run.findings)
+    assert not any("merged" in finding.text for finding in run.findings)
 
 
 def test_report_describes_recovery_from_each_incident():

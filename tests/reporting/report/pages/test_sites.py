@@ -175,7 +175,7 @@ def test_live_history_takes_training_end_time_from_finish_event() -> None:
 def test_live_run_final_output_shows_local_and_pooled_scores(tmp_path: Path) -> None:
     render(run_north(), tmp_path)
     outcome = ExecutionOutcome(collect(run_north()), "abc", "done")
-    scope, own, total, page = finish_run(tmp_path, outcome, None, "local", 1.0, "").lines
+    scope, own, total, *_, page = finish_run(tmp_path, outcome, None, "local", 1.0, "").lines
     assert "at this site" in scope
     assert "accuracy 90.0 %" in own
     assert "2 of 4 twins: 0.600 on 40 images" in total

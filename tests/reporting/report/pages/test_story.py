@@ -7,7 +7,6 @@ from rich.console import Console
 
 from p2pftl.core import events
 from p2pftl.reporting.report.pages.story import tell_story
-from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.report.terminal.live import LiveDisplay
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.twin.transport.messages import DISHONEST_CODES
@@ -52,7 +51,7 @@ ATTACK = {"attacks": {"south": ["forge"]}}
 def test_report_has_a_finding_in_either_story_or_problems(tmp_path, facts, event, is_scripted):
     run = load_run(recorded(tmp_path, [plan(**facts), event]))
     assert ("south" in " ".join(tell_story(run)).lower()) == is_scripted
-    assert ("south" in " ".join(assess_run(run).faults).lower()) != is_scripted
+    assert any("south" in one.text for one in run.findings if one.is_grave) != is_scripted
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,86 @@
+"""Test that one check reaches every output, and that a private model card stays private."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+import p2pftl
+from p2pftl.core.findings import Finding, Level
+from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
+from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
+from p2pftl.experiments.runner.model_card import add_privacy_and_caveats_to_cards
+from p2pftl.reporting.results import checks
+from p2pftl.reporting.results.run_state import RunState
+from tests.support.cli.app import app
+from tests.support.runs import run_locally, write_scenario
+
+CODE = "E899"
+TEXT = "2 twins are an even number"
+SCENARIO = {
+    "seed": 1,
+    "rounds": 1,
+    "topology": {"use": "line", "twins": 2},
+    "data": {"use": "synthetic_ct", "patients": 16, "slices": 1},
+    "training": {"steps": 1},
+}
+
+
+@pytest.mark.slow
+def test_one_added_check_appears_in_every_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rule = checks.Rule(
+        CODE, Level.WARNING, TEXT, when=lambda run: len(run.facts.twins) == 2, in_card=True
+    )
+    monkeypatch.setattr(checks, "CHECKS", [*checks.CHECKS, rule])
+    file = write_scenario(tmp_path, SCENARIO)
+    line = f"warning {CODE} {TEXT}"
+
+    plan = CliRunner().invoke(app, ["plan", str(file)]).stdout
+    assert plan.index(line) < plan.index("graph")
+    ran = run_locally(file, out=tmp_path / "run")
+    assert ran.out.index("result on") < ran.out.index(line) < ran.out.index("\nnote ")
+    assert TEXT in ran.page.partition("</header>")[0]
+    assert CODE in [entry["code"] for entry in ran.summary["findings"]]
+    options = ComparisonOptions(
+        file, seeds="1", methods="gossip,local", out=tmp_path / "both", in_process=True
+    )
+    assert line in run_comparison(options, ComparisonProgress).lines
+    for name in ("compare.html", "summary.md", "summary.tex"):
+        assert TEXT in (tmp_path / "both" / name).read_text()
+
+    monkeypatch.undo()  # from here on, the finding can come only from the stored list
+    run = p2pftl.open(ran.folder)
+    assert Finding(CODE, Level.WARNING, TEXT, in_card=True) in run.findings
+    assert TEXT in run._repr_html_()
+    assert TEXT in run.twin("ct-01").card["caveats"]
+    (ran.folder / "report.html").unlink()
+    CliRunner().invoke(app, ["report", str(ran.folder)])
+    assert TEXT in (ran.folder / "report.html").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("privacy", [None, {"noise": 1}])
+def test_added_problem_degrades_the_run_but_enters_no_private_model_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, privacy: dict[str, int] | None
+) -> None:
+    rules = [checks.Rule(CODE, level, f"secret {level}") for level in Level]
+    monkeypatch.setattr(checks, "CHECKS", [*checks.CHECKS, *rules])
+    file = write_scenario(tmp_path, SCENARIO, privacy=privacy)
+    run = p2pftl.run(file, out=tmp_path / "run", executor="local", quiet=True, report=False)
+    assert run.summary["status"] == "degraded"
+    model = (run.path / "models/ct-01.safetensors").read_bytes()
+    told = [level for level in Level if f"secret {level}".encode() in model]
+    assert told == ([] if privacy else [Level.PROBLEM])
+
+
+def test_card_of_a_live_site_states_only_findings_that_may_leave_it() -> None:
+    state = RunState()
+    state.is_live = True
+    findings = [Finding(CODE, level, "secret") for level in Level]
+    findings.append(Finding(CODE, Level.NOTE, TEXT, in_card=True))
+    cards = add_privacy_and_caveats_to_cards({"a": {"caveats": []}}, state, findings)
+    assert cards["a"]["caveats"] == [TEXT]
