@@ -224,15 +224,12 @@ def is_in_effect(incident: IncidentInfo, start: float, stop: float) -> bool:
     return incident["at"] <= stop and start < (incident["until"] or math.inf)
 
 
-def describe_missed_rounds(*runs: MissedCounts) -> str:
+def describe_missed_rounds(missed: MissedCounts) -> str:
     """Describe in one line which twins missed training rounds, and why.
 
-    The counts of all `runs` are added up. The result is "" if no round was missed.
+    The result is "" if no round was missed.
     """
-    totals: defaultdict[str, Counter[str]] = defaultdict(Counter)
-    for run in runs:
-        for twin, causes in run.items():
-            totals[twin].update(causes)
+    totals = {twin: Counter(causes) for twin, causes in missed.items()}
     ranked = sorted(totals, key=lambda twin: (-totals[twin].total(), twin))
     names_by_loss: defaultdict[str, list[str]] = defaultdict(list)
     for twin in ranked[:MAX_NAMES]:

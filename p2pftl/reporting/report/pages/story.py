@@ -25,7 +25,10 @@ def tell_story(run: RunRecord) -> list[str]:
     if untold := len(spans) + len(run.facts.round_incidents) - len(story):
         story.append(f"The timeline below has {format_count(untold, 'more incident')}.")
     effects = [*_list_quarantines(run)][:MAX_TOLD_INCIDENTS]
-    effects += [finding.text for finding in select_findings(run.findings, Level.SCRIPTED)]
+    effects += [
+        finding.text.removesuffix(", as scripted")
+        for finding in select_findings(run.findings, Level.SCRIPTED)
+    ]
     return [*story, *map(format_sentence, effects)]
 
 
