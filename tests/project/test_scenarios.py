@@ -116,7 +116,7 @@ def test_quickstart_twins_learn_from_more_sites_until_absent_twin_catches_up(
 ) -> None:
     ran = run_locally("quickstart", out=tmp_path / "run")
     assert measure_replay(ran.page) < 100_000
-    assert 'class="status bad"' not in ran.page
+    assert not any(finding.is_grave for finding in load_run(ran.folder).findings)
     state = load_run(ran.folder).history.last_state
     records = state.records
     assert state.influence.site_counts == {

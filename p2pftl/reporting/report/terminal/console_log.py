@@ -10,13 +10,7 @@ from typing import Protocol, TextIO
 
 from p2pftl.core import events
 from p2pftl.core.events import Event
-from p2pftl.core.findings import (
-    Level,
-    select_findings,
-)
 from p2pftl.core.utils.terminal_text import print_text
-from p2pftl.reporting.results.checks import assess
-from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.formatting import (
     format_bytes,
     format_count,
@@ -89,8 +83,8 @@ class PlainDisplay:
             self._print_line(describe_run_start(run_state))
             for sentence in run_state.facts.attack_script:
                 self._print_line(f"{TONE_MARKS['scripted']} {sentence}, as scripted")
-            for warning in select_findings(assess(Evidence(run_state)), Level.WARNING):
-                self._print_line(f"{TONE_MARKS['warn']} {warning.code} {warning.text}")
+            for warning in run_state.notes:
+                self._print_line(f"{TONE_MARKS['warn']} {warning.text}")
             self._notes_seen = run_state.note_count
             return
         # A note with a `kind` can repeat. Hold it back so that it is printed once, with its count.
