@@ -55,10 +55,10 @@ def format_percent(value: float) -> str:
 
 
 def format_sentence(text: str) -> str:
-    """Add a full stop and capitalise the text, unless its first word looks like a twin name."""
+    """Add a full stop and capitalise the text, unless its first word looks like a name or key."""
     text = text.strip().rstrip(".")
     head = text.split(" ", 1)[0]
-    is_name = "-" in head or any(letter.isdigit() for letter in head)
+    is_name = any(letter.isdigit() or letter in "-_." for letter in head)
     if not is_name:
         text = text[:1].upper() + text[1:]
     return text + "."
