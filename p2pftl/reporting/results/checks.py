@@ -39,6 +39,7 @@ Check = Callable[[Evidence], Iterable[Finding]]
 # At a site, the name of a twin stands before the code.
 _NOTE = re.compile(r"(?:(?P<twin>\S+: )?(?P<code>E\d{3}) )?(?P<text>.*)", re.DOTALL)
 _GRAVE_DATA_CODES = (codes.TOO_FEW_CLASSES, codes.SCANNER_MISMATCH, codes.IMPLAUSIBLE_HU)
+_STOPS = {"interrupted": "was interrupted", "failed": "failed"}
 _LEAK = "scores are optimistic"  # E305 and E306 also stand for harmless notes
 
 
@@ -162,9 +163,7 @@ def _check_sites(run: Evidence) -> Iterator[Finding]:
 def _describe_unfinished_run(run: Evidence) -> str:
     if run.state.site and run.summary["status"] == "interrupted":
         return "the federation may still be running, so these results are preliminary"
-    return (
-        f"the run did not finish ({run.summary['status']}): the results cover the completed rounds"
-    )
+    return f"the run {_STOPS[run.summary['status']]}: the results cover the completed rounds"
 
 
 def _describe_lost_twins(run: Evidence) -> str:
@@ -279,7 +278,7 @@ CHECKS: list[Check] = [
         codes.UNFINISHED_RUN,
         Level.WARNING,
         _describe_unfinished_run,
-        when=lambda run: run.summary.get("status") in ("interrupted", "failed"),
+        when=lambda run: run.summary.get("status") in _STOPS,
     ),
     Rule(
         codes.UNTRAINED,
