@@ -316,6 +316,7 @@ class Records(ExchangePolicy):
 
     filters_updates: ClassVar[bool] = False
     has_secure_sum: ClassVar[bool] = True
+    needs_both_directions: ClassVar[bool] = True
     releases_once: ClassVar[bool] = True
     under_attack: ClassVar[str] = (
         "impossible records are excluded; suspects are left out only with exchange.suspects: drop"
@@ -386,10 +387,10 @@ class Records(ExchangePolicy):
         import networkx as nx
 
         twins = len(graph)
-        edges = 2 * graph.to_undirected().number_of_edges()
-        parts = [graph.subgraph(part) for part in nx.connected_components(graph.to_undirected())]
+        edges = 2 * graph.number_of_edges()
+        parts = [graph.subgraph(part) for part in nx.connected_components(graph)]
         records = sum(len(part) * (len(part) - 1) for part in parts)
-        hops = max(nx.approximation.diameter(part.to_undirected(), seed=0) for part in parts)
+        hops = max(nx.approximation.diameter(part, seed=0) for part in parts)
         description = (
             f"each twin gets every other twin's record once (small ones share a message), and keeps"
             f" {twins * payload_bytes / 1e6:,.1f} MB; a record can reveal a small site's embeddings"

@@ -97,6 +97,7 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
     except P2pftlError as error:
         yield Conflict("topology", error.problem, error.fix, error.code, error.where)
         return
+    yield from _caused_by("exchange", _check_directions(scenario, topology))
     yield from _check_site_tests(scenario, topology.names)
     yield from find_attack_conflicts(scenario, topology.names)
     yield from _caused_by("topology", find_aggregator_conflicts(scenario, topology))
@@ -368,6 +369,18 @@ def _check_crashes(scenario: Scenario) -> Iterator[Conflict]:
                 path = ("incidents", index, "at")
                 yield Conflict(path, problem, fix, codes.INVALID_INCIDENT_TIME)
         crashes.setdefault(name, []).append((start, stop))
+
+
+def _check_directions(scenario: Scenario, topology: Topology) -> Iterator[Conflict]:
+    """Check that an exchange in which twins reply to each other has no one-way edges."""
+    exchange = scenario.exchange
+    if topology.directed and scenario.uses_gossip and exchange and exchange.needs_both_directions:
+        problem = (
+            "the graph has one-way edges, but the twins of this method reply to each other"
+            f" (exchange: {get_policy_name(exchange)})"
+        )
+        fix = "give every edge both directions, or use method: gossip with aggregator: push_sum"
+        yield Conflict("topology", problem, fix)
 
 
 def _check_site_tests(scenario: Scenario, twins: Sequence[str]) -> Iterator[Conflict]:

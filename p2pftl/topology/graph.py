@@ -147,6 +147,19 @@ class Topology:
         """Return the twins that can send to `name` in `round`, sorted."""
         return self._adjacency(round).in_neighbours[name]
 
+    def has_link(self, sender: str, receiver: str, round: int) -> bool:
+        """Return whether the network carries a message that `sender` sends in its `round`.
+
+        A one-way edge does so only in its direction and round. A two-way edge of a changing graph
+        stays usable, because the reply to a request may fall into another round. The cloud is not
+        part of the graph, and has a two-way link to every twin.
+        """
+        if CLOUD in (sender, receiver):
+            return True
+        if self.directed:
+            return receiver in self.neighbours(sender, round)
+        return not self.period or self.union_graph().has_edge(sender, receiver)
+
     def possible_neighbours(self, name: str) -> tuple[str, ...]:
         """Return the twins that share an edge with `name` in any round, sorted.
 

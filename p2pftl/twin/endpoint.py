@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.core import codes
-from p2pftl.core.errors import MessageError
+from p2pftl.core.errors import MessageError, ScenarioError
 from p2pftl.core.events import MessageReceived, MessageRefused
 from p2pftl.topology.graph import Topology
 from p2pftl.twin.io import Received, Send
@@ -26,6 +26,8 @@ from p2pftl.twin.transport.messages import ROUND_KINDS, Message, MessageHeader
 
 class Endpoint:
     """Network endpoint of a participant: signs outgoing messages and verifies incoming ones.
+
+    Every message passes through here, so no protocol can use a link that the topology lacks.
 
     In events and on simulated links, a message's size is its header plus its payload. The overhead
     of signatures, encryption, TCP and TLS is excluded, so results do not depend on it.
@@ -53,7 +55,19 @@ class Endpoint:
             payload: encoded values, which must not be changed afterwards
             patience: see `Send`
             forged: header that an attacker puts into the message instead
+
+        Raises:
+            ScenarioError: E140 if no edge leads to the receiver
         """
+        if not self.topology.has_link(self.name, header.receiver, header.round):
+            raise ScenarioError(
+                codes.USER_CODE_FAILED,
+                f"a policy sends a message ({header.kind}) from {self.name} to {header.receiver},"
+                " but no edge leads that way",
+                where="topology",
+                fix="add the edge, or send only to neighbours. An exchange that replies to senders"
+                " must set needs_both_directions = True",
+            )
         message = self.signer.sign(forged or header, payload)
         number = make_message_number(header.incarnation, header.seq)
         size = len(message.head) + message.payload.nbytes

@@ -47,6 +47,8 @@ class ExchangePolicy(Component, ABC):
         filters_updates: whether the setting `update_filter` applies to this protocol
         is_exact_mean: True if each round ends with the mean of all twins that are present
         has_secure_sum: True if `build` returns a secure sum when the twin's settings ask for one
+        needs_both_directions: True if a twin replies to those that send to it. A topology with
+            one-way edges is then refused. Sending against an edge is an error in any case.
         releases_once: True if the protocol sends each patient's statistics once, and no model
         under_attack: note that the plan shows if the scenario has attacks
         disclosure: describes the information that messages reveal without differential privacy or
@@ -72,6 +74,7 @@ class ExchangePolicy(Component, ABC):
     filters_updates: ClassVar[bool] = True
     is_exact_mean: ClassVar[bool] = False
     has_secure_sum: ClassVar[bool] = False
+    needs_both_directions: ClassVar[bool] = False
     releases_once: ClassVar[bool] = False
     under_attack: ClassVar[str] = ""
     disclosure: ClassVar[str] = ""

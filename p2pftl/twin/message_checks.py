@@ -37,16 +37,17 @@ def check_header_plausible(
             codes.IMPLAUSIBLE_HEADER,
             "the message header has an impossible deadline or number of partners",
         )
-    if header.round >= settings.rounds:
-        # Only the cloud knows this for sure: a twin may have been told to stop early.
-        if header.kind == "upload":
-            raise MessageError(
-                codes.INVALID_ROUND,
-                "the model uploaded to the cloud is for a round beyond the end of the run",
-            )
-    elif header.kind == "update" and header.sender not in topology.in_neighbours(
-        header.receiver, header.round
-    ):
+    is_beyond_end = header.round >= settings.rounds
+    # Only the cloud knows the end for sure: a twin may have been told to stop early.
+    if is_beyond_end and header.kind == "upload":
+        raise MessageError(
+            codes.INVALID_ROUND,
+            "the model uploaded to the cloud is for a round beyond the end of the run",
+        )
+    is_neighbour = topology.has_link(header.sender, header.receiver, header.round)
+    if header.kind == "update" and not is_beyond_end:
+        is_neighbour = header.sender in topology.in_neighbours(header.receiver, header.round)
+    if not is_neighbour:
         raise MessageError(
             codes.NOT_A_NEIGHBOUR, "the sender is not a neighbour in the message's round"
         )

@@ -32,6 +32,7 @@ def check_events(outcome: Outcome, scenario: FaultScenario) -> None:
         _find_missing_ends,
         _find_missing_rounds,
         _find_cut_crossings,
+        _find_messages_without_edge,
         _find_wrong_sizes,
         _find_false_accusations,
         _find_unreached_rounds,
@@ -123,6 +124,15 @@ def _find_cut_crossings(outcome: Outcome, scenario: FaultScenario) -> Iterator[s
                 start, stop = incident.time_span()
                 if sent_at < stop and start <= event.t and _separates(incident, ends):
                     yield f"{event.sender} reaches {event.twin} across a {incident.kind}"
+
+
+def _find_messages_without_edge(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
+    """Find messages between twins that no edge of their round leads along."""
+    topology = scenario.toy.simulated_network.topology
+    for event in outcome.of(events.MessageSent):
+        ends = (event.twin, event.to)
+        if CLOUD not in ends and not topology.graph(event.round).has_edge(*ends):
+            yield f"{event.twin} sends to {event.to} without an edge"
 
 
 def _find_wrong_sizes(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import permutations
 from typing import Any
 
 import numpy as np
@@ -48,12 +49,14 @@ from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 from tests.fault_simulator.secure_sums import BatchSums
 from tests.fault_simulator.task import GoalTask, UnequalTask
 from tests.support.policies.own_policies import OneWay
-from tests.support.toys import Toy
+from tests.support.toys import Toy, build_one_way_topology
 
 FIRST_SECURE_SEED = 1_000_000
 """From this seed on, every scenario has a secure sum."""
 FIRST_WAITING_SEED = 2_000_000
 """From this seed on, a sum of batches waits for its members, and every fault ends."""
+ONE_WAY_SEEDS = range(700_000, 800_000)
+"""The seeds whose graph is static and has one-way edges."""
 
 
 @dataclass(frozen=True)
@@ -247,6 +250,8 @@ def _draw_waiting(generator: np.random.Generator, toy: Toy) -> Toy:
 
 def _draw_topology(generator: np.random.Generator, seed: int) -> Topology:
     twins = int(generator.integers(2, 8))
+    if seed in ONE_WAY_SEEDS:
+        return _draw_one_way_graph(generator, twins + 1)
     policies: list[Any] = [
         topologies.Ring(twins),
         topologies.Complete(twins),
@@ -258,6 +263,13 @@ def _draw_topology(generator: np.random.Generator, seed: int) -> Topology:
     ]
     built: Topology = _choose(generator, policies).build(seed)
     return built
+
+
+def _draw_one_way_graph(generator: np.random.Generator, twins: int) -> Topology:
+    """Return a one-way line with random further edges. It need not be strongly connected."""
+    edges = {(k, k + 1) for k in range(twins - 1)}
+    edges |= {pair for pair in permutations(range(twins), 2) if generator.random() < 0.25}
+    return build_one_way_topology(twins, edges - {(1, 0)})
 
 
 def _draw_policies(generator: np.random.Generator) -> Mapping[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import signal
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -42,7 +42,7 @@ from p2pftl.simulation.interfaces import Executor, MessageDelivered
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant import SimulatedParticipant
 from p2pftl.simulation.scheduler import Scheduler
-from p2pftl.topology.graph import CLOUD, Topology
+from p2pftl.topology.graph import CLOUD, StaticGraph, Topology, build_graph, resolve_twin_names
 from p2pftl.topology.incidents import Crash, Join, Leave, Outage, Partition, SlowLink, SlowScanner
 from p2pftl.topology.links import Link
 from p2pftl.topology.simulated_network import SimulatedNetwork
@@ -534,3 +534,10 @@ def list_aggregator_cases() -> list[Any]:
         else name
         for name in sorted(list_policies("aggregator"))
     ]
+
+
+def build_one_way_topology(twins: int, edges: Iterable[tuple[int, int]]) -> Topology:
+    """Return a static topology in which an edge (a, b) means only that a sends to b."""
+    names = resolve_twin_names(twins, ())
+    graph = StaticGraph(build_graph(names, edges, directed=True))
+    return Topology("edges", names, graph, names, directed=True)

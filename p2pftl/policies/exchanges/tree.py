@@ -37,12 +37,12 @@ from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import Exchange
 
 
-def _is_fixed_and_undirected(policy: Any) -> bool:
+def _is_static(policy: Any) -> bool:
     try:
         topology = policy.build(0)
     except TopologyError:  # reported where the graph is built with the seed of the run
         return True
-    return bool(topology.static and not topology.directed)
+    return bool(topology.static)
 
 
 @dataclass(frozen=True)
@@ -73,9 +73,9 @@ class SpanningTree(ExchangePolicy):
         ),
         Requires(
             "topology",
-            _is_fixed_and_undirected,
-            "a tree needs the same edges in every round, in both directions",
-            "use an undirected topology, such as ring or exponential",
+            _is_static,
+            "a tree needs the same edges in every round",
+            "use a static topology, such as ring or exponential",
         ),
         Requires(
             "knowledge",
@@ -92,6 +92,7 @@ class SpanningTree(ExchangePolicy):
     )
     is_exact_mean: ClassVar[bool] = True
     has_secure_sum: ClassVar[bool] = True
+    needs_both_directions: ClassVar[bool] = True
     filters_updates: ClassVar[bool] = False
     under_attack: ClassVar[str] = (
         "nothing protects a tree: no update filter acts, and a relay can forge the mean of all"

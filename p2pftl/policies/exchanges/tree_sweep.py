@@ -208,10 +208,6 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     def check(self, update: ReceivedUpdate) -> None:
         header = update.header
-        if header.sender not in self._neighbours:
-            raise MessageError(
-                codes.NOT_A_NEIGHBOUR, "the sender is not a neighbour in the topology"
-            )
         tree.read_message(update, self.twin.settings)
         if not self.twin.settings.has_exchange(header.round):
             raise MessageError(

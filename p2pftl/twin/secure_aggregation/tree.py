@@ -248,10 +248,6 @@ class TreeSum(Exchange[TreeSumState]):
         self.wake(now)
 
     def check(self, update: ReceivedUpdate) -> None:
-        if update.header.sender not in self._neighbours:
-            raise MessageError(
-                codes.NOT_A_NEIGHBOUR, "the sender is not a neighbour in the topology"
-            )
         if update.header.kind == TOTAL:
             self._read_total(update)
         else:

@@ -53,14 +53,12 @@ class SecureAggregation(Component):
         except TopologyError:  # reported where the run builds it
             return
         reachable = len(topology.names)
-        if scenario.uses_gossip and (topology.directed or not topology.static):
-            problem = "a secure sum needs the same edges in every round, in both directions"
-            yield Conflict(
-                "topology", problem, "use a static, undirected topology such as ring or exponential"
-            )
+        if scenario.uses_gossip and not topology.static:
+            problem = "a secure sum needs the same edges in every round"
+            yield Conflict("topology", problem, "use a static topology such as ring or exponential")
             return
         if scenario.uses_gossip:
-            reachable = min(map(len, nx.connected_components(topology.graph())))
+            reachable = min(map(len, nx.connected_components(topology.union_graph())))
         leaves_site_out = scenario.data.folds == "sites"
         if leaves_site_out:
             reachable -= 1

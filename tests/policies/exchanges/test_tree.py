@@ -291,6 +291,6 @@ def test_tree_aggregation_rejects_invalid_messages(
         said["kind"], 0.0, about, run.settings, LAYOUT.digest, said["ranges"], payload, 1
     )
     header = replace(draft, sender=sender.name, incarnation=1, receiver="ct-01")
-    message = sender.endpoint.send(header, payload).message
+    message = sender.endpoint.signer.sign(header, payload)  # an attacker ignores the topology
     [event] = receiver.handle(0.1, io.Received(sender.name, message, 0.0))
     assert getattr(event, "code", None) == code

@@ -29,7 +29,7 @@ from p2pftl.topology.links import Link
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from tests.support.textbook import run_scenario, write_textbook_scenario
-from tests.support.toys import Toy, simulate, toy
+from tests.support.toys import Toy, build_one_way_topology, simulate, toy
 from tests.support.tracer import Tracer, read_trace
 
 GRAPHS = {
@@ -37,6 +37,8 @@ GRAPHS = {
     "star": topologies.Star(twins=5).build(1),
     "line": topologies.Line(twins=5).build(1),
     "complete": topologies.Complete(twins=5).build(1),
+    "one-way ring": build_one_way_topology(5, [(0, 1), (1, 2), (2, 3), (3, 4), (4, 0)]),
+    "source and sink": build_one_way_topology(5, [(0, 1), (1, 2), (2, 1), (2, 3), (3, 1), (3, 4)]),
 }
 NAMES = GRAPHS["ring"].names
 SERVER: dict[str, Any] = {"cloud": CloudSettings(1, 20.0, 10.0), "partners": NoPartners()}
@@ -115,9 +117,12 @@ def draw_run(draw: st.DrawFn) -> dict[str, Any]:
     method = draw(st.sampled_from(list(METHODS)))
     names = [*NAMES, CLOUD] if "cloud" in METHODS[method] else NAMES
     affected = draw(st.lists(st.sampled_from(names), max_size=3, unique=True))
+    exchange = METHODS[method].get("exchange")
+    replies = exchange and exchange.needs_both_directions
+    graphs = [name for name, graph in GRAPHS.items() if not (replies and graph.directed)]
     keys = {
         "method": method,
-        "graph": draw(st.sampled_from(list(GRAPHS))),
+        "graph": draw(st.sampled_from(graphs)),
         "rounds": draw(st.integers(1, 6)),
         "incidents": [draw(draw_incident(name)) for name in affected],
         "speeds": {draw(st.sampled_from(NAMES)): draw(st.sampled_from([1.0, 0.5, 0.09]))},
@@ -167,6 +172,14 @@ def test_twin_that_leaves_separates_others_only_if_it_was_their_bridge(
 ) -> None:
     run = make_run("gossip", graph, incidents=[Leave("ct-03", 2, unit=unit)])
     assert len(check_against_tracer(run).find_groups()) == groups
+
+
+@pytest.mark.parametrize("method", ["gossip", "push-sum"])
+def test_returning_twin_learns_nothing_against_one_way_edges(method: str) -> None:
+    run = make_run(method, "source and sink", incidents=[Outage("ct-01", 1, 3)])
+    tracker = check_against_tracer(run)
+    assert tracker.list_sources("ct-01") == ["ct-01"]
+    assert tracker.list_unheard() == ["ct-05"]
 
 
 def test_server_that_leaves_between_the_last_uploads_joins_no_twins(tmp_path: Path) -> None:
