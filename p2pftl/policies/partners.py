@@ -49,11 +49,15 @@ class RandomNeighbours(Partners):
 
     Attributes:
         k: number of neighbours that a twin chooses per round. A twin with fewer chooses all.
+        directed: with false, a chosen neighbour sends its model back, so a twin sends up to 2k
+            models per round on average. With true, a twin sends only to its own choice, and
+            averages its model and those that arrive with equal weights, as in Epidemic Learning
+            (EL-Local, de Vos et al. 2023). Nobody sends back with an asynchronous pace, or in a
+            graph with one-way edges.
     """
 
     k: Annotated[int, Ge(1)] = 1
-
-    directed: ClassVar[bool] = False
+    directed: bool = False  # type: ignore[misc]  # a constant in other policies
 
     def choose(
         self, me: str, neighbours: Sequence[str], everyone: Sequence[str], round: int, seed: int

@@ -8,6 +8,7 @@ from dataclasses import dataclass, fields, replace
 from functools import cached_property, partial
 from operator import call
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from p2pftl.core import codes
@@ -66,7 +67,7 @@ from p2pftl.scenario.public_images import (
     record_origin,
 )
 from p2pftl.scenario.push_sum_shares import describe_unequal_shares, predict_shares
-from p2pftl.scenario.robustness import describe_robustness
+from p2pftl.scenario.robustness import describe_robustness, has_mutual_partners
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.layout import compute_positions
 from p2pftl.twin.security.keys import KeyStore
@@ -425,7 +426,7 @@ class Plan(Federation):
         from p2pftl.policies.spectrum import summarize_graph
 
         facts = summarize_graph([topology.graph(k) for k in range(rounds)], self.scenario.mixing)
-        return {
+        return self._describe_partners() | {
             "kind": topology.kind,
             **facts,
             "mixing": get_policy_name(self.scenario.mixing),
@@ -440,6 +441,18 @@ class Plan(Federation):
                 *self._note_invisible_faults(),
             ],
         }
+
+    def _describe_partners(self) -> TopologyInfo:
+        """Say whether chosen neighbours send back, if twins choose among their neighbours."""
+        partners = self.scenario.partners
+        if partners.chooses_all or partners.chooses_none:
+            return {}
+        reply = "do not send back"
+        if has_mutual_partners(self.scenario, self.topology):
+            reply = "send back"
+        sent = fmean(len(own) for round in self.typical_receivers for own in round.values())
+        models = f"a twin sends {sent:.1f} models per round on average"
+        return {"partners": f"chosen neighbours {reply}; {models}"}
 
     def _note_duration(self) -> list[str]:
         """Return a note on whether `duration` or `rounds` is predicted to end the run."""

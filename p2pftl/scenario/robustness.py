@@ -97,6 +97,11 @@ def _get_rules(scenario: Scenario) -> list[RobustAggregator | None]:
     return [rule if isinstance(rule, RobustAggregator) else None for rule in rules]
 
 
+def has_mutual_partners(scenario: Scenario, topology: Topology) -> bool:
+    """Return whether a neighbour that a twin chooses sends its own model back."""
+    return scenario.pace.lockstep and not (scenario.partners.directed or topology.directed)
+
+
 def _list_senders(scenario: Scenario, topology: Topology) -> list[Senders]:
     """Return who sends updates to each twin in each of the first rounds.
 
@@ -104,7 +109,7 @@ def _list_senders(scenario: Scenario, topology: Topology) -> list[Senders]:
     """
     partners = scenario.partners
     names = topology.names
-    both_ways = scenario.pace.lockstep and not (partners.directed or topology.directed)
+    both_ways = has_mutual_partners(scenario, topology)
     rounds: list[Senders] = []
     for round in range(min(scenario.rounds, CHECKED_ROUNDS)):
         senders: dict[str, set[str]] = {name: set() for name in names}

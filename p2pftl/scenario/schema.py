@@ -148,7 +148,7 @@ class Scenario:
             merge only the neighbours' models
         aggregator: how a twin merges received models into its own
         codec: how the parameters of a model are encoded for sending
-        partners: which neighbours a twin sends its model to in a round
+        partners: which neighbours a twin exchanges models with in a round
         pace: how long a twin waits for the models of its neighbours
         mixing: weight of each neighbour when models are merged
         update_filter: whether the twins and the cloud reject anomalous updates, such as inverted or

@@ -48,7 +48,6 @@ from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 from tests.fault_simulator.secure_sums import BatchSums
 from tests.fault_simulator.task import GoalTask, UnequalTask
-from tests.support.policies.own_policies import OneWay
 from tests.support.toys import Toy, build_one_way_topology
 
 FIRST_SECURE_SEED = 1_000_000
@@ -290,7 +289,13 @@ def _draw_policies(generator: np.random.Generator) -> Mapping[str, Any]:
         "partners": _choose(
             generator,
             3 * [AllNeighbours()]
-            + [NoPartners(), RandomNeighbours(1), RandomNeighbours(2), OneWay(1), OneWay(2)]
+            + [
+                NoPartners(),
+                RandomNeighbours(1),
+                RandomNeighbours(2),
+                RandomNeighbours(1, directed=True),
+                RandomNeighbours(2, directed=True),
+            ]
             + [DisjointPairs()],
         ),
     }

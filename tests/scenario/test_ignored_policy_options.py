@@ -49,7 +49,7 @@ OPTIONS: dict[tuple[str, str], dict[str, object]] = {
     ("mixing", "similarity"): {"floor": 0.9, "by_quality": False},
     ("pace", "asynchronous"): {"max_staleness": 0, "power": 2, "deadline": 0.001},
     ("partners", "pairs"): {"share": 0.5},
-    ("partners", "random"): {"k": 2},
+    ("partners", "random"): {"k": 2, "directed": True},
     ("transfer", "fedper"): {"layers": 2},
     ("transfer", "head"): {"standardise": False},
     ("transfer", "last_blocks"): {"blocks": 2},

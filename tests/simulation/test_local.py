@@ -17,7 +17,7 @@ from p2pftl.simulation.event_queue import MessageInTransit
 from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.topology.graph import CLOUD
-from tests.support.policies.own_policies import OneWay, SampleWeighted
+from tests.support.policies.own_policies import SampleWeighted
 from tests.support.runs import keep_fast
 from tests.support.toys import Heavy, make_faulty_run, simulate, toy
 
@@ -27,13 +27,13 @@ RUNS: dict[str, dict[str, Any]] = {
     "push-sum, one way, half": {
         "pace": Asynchronous(),
         "aggregator": PushSum(),
-        "partners": OneWay(2),
+        "partners": RandomNeighbours(2, directed=True),
         "codec": Half(),
     },
     "push-sum, lockstep": {
         "pace": Synchronous(2.0),
         "aggregator": PushSum(),
-        "partners": OneWay(1),
+        "partners": RandomNeighbours(1, directed=True),
     },
     "sample-weighted, random": {
         "pace": Synchronous(1.0),

@@ -13,12 +13,12 @@ from p2pftl.core.params import Vector
 from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.policies.partners import RandomNeighbours
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.worker import Worker
 from p2pftl.topology.uplink import Uplinks
 from p2pftl.twin.gossip import PlainExchange
 from p2pftl.twin.twin import Twin
-from tests.support.policies.own_policies import OneWay
 from tests.support.runs import keep_fast
 from tests.support.simulation.restarts import simulate_with_restarts
 from tests.support.toys import Toy, Validated, make_faulty_run, simulate, toy
@@ -28,7 +28,11 @@ POLICIES: Mapping[str, Mapping[str, Any]] = {
     "synchronous": {"pace": Synchronous(4.0), "task": Validated},
     "asynchronous": {"pace": Asynchronous(), "task": Validated},
     "duration": {"pace": Synchronous(1.0), "duration": 3.1},
-    "push-sum": {"pace": Asynchronous(), "aggregator": PushSum(), "partners": OneWay(2)},
+    "push-sum": {
+        "pace": Asynchronous(),
+        "aggregator": PushSum(),
+        "partners": RandomNeighbours(2, directed=True),
+    },
 }
 
 

@@ -35,7 +35,6 @@ from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, Ring, Star
 from p2pftl.topology.topologies import Epidemic as EpidemicGraph
 from tests.support.history import check_history
-from tests.support.policies.own_policies import OneWay
 from tests.support.runs import keep_fast
 from tests.support.toys import Toy, conduct, make_faulty_run, simulate, toy
 
@@ -112,7 +111,9 @@ def test_scheduler_never_advances_receiver_past_undelivered_message(
 ) -> None:
     for run in (
         make_faulty_run(pace=pace),
-        make_faulty_run(pace=pace, aggregator=PushSum(), partners=OneWay(2)),
+        make_faulty_run(
+            pace=pace, aggregator=PushSum(), partners=RandomNeighbours(2, directed=True)
+        ),
     ):
         conduct(
             run,

@@ -15,9 +15,9 @@ from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.attacks.interfaces import ScriptedAttack
 from p2pftl.policies.attacks.model_poisoning import SignFlip
 from p2pftl.policies.pace import Asynchronous
+from p2pftl.policies.partners import RandomNeighbours
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from tests.support.policies.attacked_runs import add_attacks
-from tests.support.policies.own_policies import OneWay
 from tests.support.toys import Outcome, simulate
 from tests.support.twin.driver import DEADLINE, LATENCY, MODES, ROUNDS, Driver, make_run
 
@@ -101,7 +101,7 @@ def test_sign_flip_attack_affects_secure_and_plain_aggregation_equally() -> None
     ("mode", "options"),
     [
         *((mode, {}) for mode in MODES),
-        ("plain", {"aggregator": PushSum(), "partners": OneWay(4)}),
+        ("plain", {"aggregator": PushSum(), "partners": RandomNeighbours(4, directed=True)}),
         ("secure", {"secure_aggregation": SecureAggregation(k=5)}),
     ],
     ids=[*MODES, "directed", "too few for a sum"],

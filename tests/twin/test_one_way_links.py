@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
 from p2pftl.core import events
 from p2pftl.core.errors import ScenarioError
@@ -13,9 +14,17 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import METHODS
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.topologies import OnePeerExponential
+from tests.support.cli.app import app
 from tests.support.runs import keep_fast, run_locally
 from tests.support.scenario.scenario_files import write
-from tests.support.textbook import run_scenario, write_textbook_scenario
+from tests.support.textbook import (
+    ROUNDS,
+    assert_saved_models_equal,
+    average,
+    read_inputs,
+    run_scenario,
+    write_textbook_scenario,
+)
 
 EDGES = [["a", "b"], ["b", "c"], ["c", "d"], ["d", "a"], ["a", "c"], ["c", "a"]]
 GRAPH = {"use": "edges", "directed": True, "edges": EDGES}
@@ -97,3 +106,38 @@ def test_own_exchange_cannot_reply_against_an_edge(policy: str, code: str, tmp_p
 def test_one_way_edge_of_changing_graph_exists_only_in_its_round() -> None:
     topology = OnePeerExponential(twins=3).build(1)
     assert [topology.has_link("ct-02", "ct-01", round) for round in range(2)] == [False, True]
+
+
+def test_directed_random_partners_equal_epidemic_learning(tmp_path: Path) -> None:
+    scenario = write_textbook_scenario(
+        tmp_path,
+        method="gossip",
+        topology={"use": "complete", "twins": 4},
+        partners={"use": "random", "k": 2, "directed": True},
+    )
+    result = run_scenario(scenario)
+    initial, clients = read_inputs(scenario)
+    models = {client.name: initial for client in clients}
+    for round in range(ROUNDS):
+        sent = [one for one in result.of(events.MessageSent) if one.round == round]
+        assert sorted(one.twin for one in sent) == sorted(2 * [*models])
+        trained = {one.name: one.train(models[one.name], round) for one in clients}
+        models = {
+            name: average([own, *(trained[one.twin] for one in sent if one.to == name)])
+            for name, own in trained.items()
+        }
+    assert_saved_models_equal(result, models)
+
+
+@pytest.mark.parametrize(
+    ("setting", "sends_back"),
+    [("seed=1", True), ("partners.directed=true", False), ("pace=asynchronous", False)],
+)
+@pytest.mark.slow_after_first
+def test_plan_says_whether_chosen_neighbours_send_back(
+    setting: str, sends_back: bool, tmp_path: Path
+) -> None:
+    scenario = write_textbook_scenario(tmp_path, method="gossip", partners="random")
+    shown = CliRunner().invoke(app, ["plan", str(scenario), "--set", setting]).stdout
+    assert ("neighbours send back" in shown) == sends_back
+    assert ("1.0 models" in shown) != sends_back

@@ -42,7 +42,6 @@ from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import MESSAGE_PREFIX
 from tests.support.cases import cross
 from tests.support.history import check_history
-from tests.support.policies.own_policies import OneWay
 from tests.support.toys import (
     LAYOUT,
     Outcome,
@@ -336,7 +335,11 @@ def test_gossip_preserves_mean_while_waiting_for_unresponsive_cloud(run: Toy, wa
 @cross(
     pace=registered("pace"),
     aggregator=registered("aggregator"),
-    partners={"all": AllNeighbours(), "random": RandomNeighbours(2), "one way": OneWay(2)},
+    partners={
+        "all": AllNeighbours(),
+        "random": RandomNeighbours(2),
+        "one way": RandomNeighbours(2, directed=True),
+    },
 )
 @pytest.mark.slow_after_first
 @pytest.mark.nightly_after_first
@@ -444,8 +447,8 @@ def mass_and_sum(run: Toy, folder: Path) -> tuple[float, Matrix, Matrix]:
 
 
 DIRECTED = {
-    "one-way partners": (topologies.Complete(twins=7), OneWay(2)),
-    "one-way partners on a star": (topologies.Star(twins=6), OneWay(1)),
+    "one-way partners": (topologies.Complete(twins=7), RandomNeighbours(2, directed=True)),
+    "one-way partners on a star": (topologies.Star(twins=6), RandomNeighbours(1, directed=True)),
     "one-peer exponential graph": (topologies.OnePeerExponential(twins=7), AllNeighbours()),
     "exponential graph": (topologies.Exponential(twins=7), AllNeighbours()),
     "epidemic graph": (topologies.Epidemic(s=2, twins=8), AllNeighbours()),

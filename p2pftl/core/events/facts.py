@@ -44,6 +44,7 @@ class TopologyInfo(TypedDict, total=False):
     mixing: str
     static: bool
     directed: bool
+    partners: str
 
 
 class CloudInfo(TypedDict):

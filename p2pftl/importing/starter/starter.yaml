@@ -21,7 +21,7 @@ training:                                 # local training in each round; `epoch
 
 # transfer: head              # trained and shared layers; also full (default), lora, last_blocks, fedper, fedbn
 # aggregator: push_sum        # how a twin merges received models; also weighted_mean (default), median, krum
-# partners: {use: random, k: 1}           # send to one neighbour in a round, not to all
+# partners: {use: random, k: 1}           # choose one neighbour in a round, which sends back
 pace: {use: synchronous, deadline: 5}     # wait at most 5 virtual seconds for the neighbours; also asynchronous
 
 links: {latency: 0.05, bandwidth: 1e7, loss: 0.0}         # seconds, bytes per second, fraction of messages lost

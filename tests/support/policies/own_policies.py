@@ -2,18 +2,9 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar
 
 from p2pftl.policies.aggregators import WeightedMean
-from p2pftl.policies.partners import RandomNeighbours
 from p2pftl.twin.interfaces import SharedModel, WeightedUpdate
-
-
-@dataclass(frozen=True)
-class OneWay(RandomNeighbours):
-    """Send to `k` random neighbours, which do not send back."""
-
-    directed: ClassVar[bool] = True
 
 
 @dataclass(frozen=True)

@@ -134,7 +134,9 @@ def _list_overview(
         yield "method", method
     graph = facts.topology
     yield "graph", _describe_graph(graph)
-    if facts.averages_with_neighbours:
+    if "partners" in graph:  # the spectral gap would be that of all edges
+        yield "partners", graph["partners"]
+    elif facts.averages_with_neighbours:
         gap = f"spectral gap {graph['spectral_gap']:.3f} (of {graph['gap_of']})"
         yield "mixing", f"{graph['mixing']}, {gap}"
     # Data and model
