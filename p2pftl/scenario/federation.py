@@ -18,7 +18,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import Rows, Unit, group_rows
 from p2pftl.data.cohort import Catalogue, Cohort, ProgressCallback, Sample, Shard
 from p2pftl.data.findings import DataWarning
-from p2pftl.data.holdout.partition_table import format_partition
+from p2pftl.data.holdout.partition_table import PartitionTable, format_partition
 from p2pftl.data.sources.domains import Domains
 from p2pftl.data.sources.profiles import (
     PROFILED_TWINS,
@@ -469,6 +469,25 @@ class Federation:
     def _has_real_sites(self) -> bool:
         # Cached, because checking a protocol for each of many images is slow.
         return isinstance(self.scenario.data.split, ScannerSplit)
+
+    @property
+    def twins_are_sites(self) -> bool:
+        """Whether each twin stands for a site with its own population, and not for a random part.
+
+        A twin with its own simulated scanner counts as a site, unless the classes were dealt out
+        unequally. Its test patients would then reward a model that knows only its own classes.
+        """
+        split = self.scenario.data.split
+        if self._has_real_sites or self.tested_site:
+            return True
+        if isinstance(split, PartitionTable):
+            shards = self.acquired_shards.values()
+            origins = [{(one.site, one.scanner) for one in shard.train} for shard in shards]
+            if sum(map(len, origins)) == len(set().union(*origins)):
+                return True
+        first, *others = (replace(scanner, speed=1.0) for scanner in self.acquired_by.values())
+        is_simulated = self.catalogue.synthetic or self._has_rescans
+        return is_simulated and any(one != first for one in others) and not split.needs_classes
 
     @cached_property
     def _has_rescans(self) -> bool:

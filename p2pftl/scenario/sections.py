@@ -132,8 +132,9 @@ class EvaluateSection(Component):
     Attributes:
         every: number of rounds between evaluations
         lead: the test patients of the headline result: each site's "own", those of "all" sites, or
-            those of the "left_out" sites. "auto" is like "own" unless too few sites can be scored
-            alone, but learning curves and the weakest twin use the patients of all sites
+            those of the "left_out" sites. "auto" is "own" if the twins are true sites or unlike
+            simulated scanners, and "all" for a partition such as iid or dirichlet. With "auto",
+            learning curves and the weakest twin always use the patients of all sites
         positive_class: the class that a binary classifier should detect. With null, if one class
             has a name like "normal", the other class is positive; otherwise the second class is
         threshold: probability above which a model predicts the positive class, or "youden" to

@@ -80,6 +80,8 @@ class Run:
 
         It has the `metric`, its `value`, the `score` with its 95 % confidence limits, and the
         `gains` over "local" training and from "transfer". Quote the score with its `caveats`.
+        `other` is the same on the other test set: within sites, or common to all. The baselines
+        for which its verdict differs are the `disputed_gains`.
         """
         return read_headline_score(self.summary)
 
@@ -140,7 +142,7 @@ class Run:
     def compare(self, other: Run | PathOrText) -> DataFrame:
         """Return the test scores of two runs and their difference (self minus other).
 
-        The first row is the headline, if both runs have the same headline metric. The other rows
+        The first rows are the headline and its counterpart on the other test set. The other rows
         are means over the twins, each tested on the patients of all sites.
 
         `other` is a run or its folder. Two single runs cannot show a significant difference. For
@@ -150,8 +152,11 @@ class Run:
             UsageError: E613 if the runs have no metric in common
         """
         other = other if isinstance(other, Run) else open(other)
-        ours = {self.headline.metric.key: self.headline.value} | self.summary["mean"]
-        theirs = {other.headline.metric.key: other.headline.value} | other.summary["mean"]
+        ours, theirs = (
+            {one.metric.key: one.value for one in run.headline.by_scope.values()}
+            | run.summary["mean"]
+            for run in (self, other)
+        )
         keys = [key for key in ours if None not in (ours[key], theirs.get(key))]
         if not keys:
             raise UsageError(

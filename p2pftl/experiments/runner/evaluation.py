@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl.core.intervals import Estimate, Floats, Integers
+from p2pftl.core.intervals import Estimate, Floats, Integers, average_models
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.progress import track_activity
@@ -51,17 +51,16 @@ def collect_predictions(
 ) -> RunPredictionSet:
     """Collect the test set of a simulated run and the honest twins' predictions for it."""
     predictions = RunPredictionSet(describe_test_set(plan))
+    tested = [name for name in twins if is_evaluated(name, state)]
     if not plan.catalogue.classes_by_twin:
-        for name in twins:
-            if is_evaluated(name, state):
-                predictions.at_sites[name] = estimate_own_site_score(plan, name, models)
+        for name in tested:
+            predictions.at_sites[name] = estimate_own_site_score(plan, name, models)
+        predictions.on_common_test = _estimate_common_score(plan, tested, models)
     if not plan.collects_predictions:
         return predictions
 
     known = dict[str, str]()  # model -> twin whose predictions can be reused
-    for name in twins:
-        if not is_evaluated(name, state):
-            continue
+    for name in tested:
         # Twins with the same model make the same predictions, unless each has its own pooling
         # offsets or head. Only the threshold is then computed per twin.
         is_alike = plan.label_unit == "image" and not _compares_heads(plan)
@@ -119,10 +118,24 @@ def estimate_own_site_score(plan: Plan, name: str, models: ModelSource) -> Estim
     Returns None for tasks without a network, and for classifiers, whose metric is computed from
     their collected predictions.
     """
-    task = plan.scenario.task
-    shard = plan.shards[name]
     split = "test" if plan.scenario.runs_at_live_site else "own_test"
-    samples = shard.test if plan.scenario.runs_at_live_site else shard.own_test
+    return _estimate_twin_score(plan, name, models, split)
+
+
+def _estimate_common_score(
+    plan: Plan, twins: Sequence[str], models: ModelSource
+) -> Estimate | None:
+    """Return the twins' mean on the common test set, if no other result gives its interval."""
+    task = plan.scenario.task
+    has_case_results = plan.collects_predictions or plan.scenario.data.source.has_masks
+    if has_case_results or not (isinstance(task, NetworkTask) and task.has_estimates):
+        return None
+    return average_models([_estimate_twin_score(plan, name, models, "test") for name in twins])
+
+
+def _estimate_twin_score(plan: Plan, name: str, models: ModelSource, split: str) -> Estimate | None:
+    task = plan.scenario.task
+    samples = getattr(plan.shards[name], split)
     if task.is_classifier or not (samples and isinstance(task, NetworkTask)):
         return None
     listed = plan.list_cases(samples)
@@ -285,6 +298,9 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
     columns = plan.scenario.evaluate.subgroups
     subgroups, order = list_subgroups(samples, sites, keys, columns, has_patients=has_patients)
     positive, is_assumed = plan.positive_class or (None, False)
+    lead = plan.scenario.evaluate.lead
+    if lead == "auto" and not (owners or plan.twins_are_sites):
+        lead = "all"
     return HeldOutSet(
         _count_flow(plan),
         np.unique(keys, return_inverse=True)[1],
@@ -299,7 +315,7 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
         origins=[*map(plan.find_source_site, sites, samples)],
         columns=order,
         covariate_baselines=_predict_from_covariates(plan),
-        lead=plan.scenario.evaluate.lead,
+        lead=lead,
     )
 
 

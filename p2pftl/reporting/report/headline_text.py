@@ -8,8 +8,10 @@ from typing import Any
 from p2pftl.core.metrics import Metric
 from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
+    BASELINE_TITLES,
     LOCAL,
     NO_VERDICT,
+    SCOPE_TITLES,
     TRANSFER,
     UNCLEAR,
     Headline,
@@ -25,7 +27,6 @@ Interval = Sequence[Any] | None
 
 SHARE = Metric("share")
 GAIN_TITLES = {LOCAL: "gain over local training", TRANSFER: "gain from transfer"}
-BASELINE_TITLES = {LOCAL: "local training", TRANSFER: "training without transfer"}
 
 
 def choose_decimals(value: float, metric: Metric) -> int:
@@ -116,8 +117,17 @@ def list_headline_lines(headline: Headline, state: RunState) -> Iterator[str]:
 
 
 def list_other_test_scores(summary: SummaryDict) -> Iterator[str]:
-    """Yield text lines with the scores on additional test sets, such as a backdoor test set."""
+    """Yield lines with the scores on additional test sets, and with verdicts that differ there."""
     headline = read_headline_score(summary)
+    other = headline.other or headline
+    for name, (_, gain) in headline.disputed_gains.items():
+        scope = f" {SCOPE_TITLES[other.scope]}"
+        yield (
+            f"{other.metric.title.removesuffix(scope)}{scope}"
+            f" {format_value(other.value, other.metric)}, {format_gain_title(name, other.metric)}"
+            f" {format_estimate(gain.difference, other.metric, '+')}:"
+            f" {classify_difference(gain.difference, other)}"
+        )
     for metric in read_metrics(summary).leading_on_all_tests:
         value = summary["mean"].get(metric.key)
         if metric.test not in ("", "own", headline.scope) and value is not None:

@@ -22,7 +22,9 @@ from p2pftl.reporting.results.chance import describe_chance_caveat, is_beyond_ch
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding, assess_site_confounding
 from p2pftl.reporting.results.evaluation.headline import (
     ALL_SITES_NOTE,
+    BASELINE_TITLES,
     FEW_TEST_PATIENTS,
+    SCOPE_TITLES,
     TRANSFER,
     classify_difference,
     may_divide_patients,
@@ -135,6 +137,20 @@ def _describe_untested_classes(run: Evidence) -> str:
     return names and f"the test set has no case of {names}"
 
 
+def _check_test_sets(run: Evidence) -> Iterator[Finding]:
+    """Yield the gains whose verdict depends on the test set. Only opposite verdicts are grave."""
+    headline = run.headline
+    relations = {1: "above", 0: "not clearly different from", -1: "below"}
+    for name, (gain, other) in headline.disputed_gains.items():
+        scope, other_scope = map(SCOPE_TITLES.get, headline.by_scope)
+        text = (
+            f"the test set matters: the score is {relations[gain.sign]} that of"
+            f" {BASELINE_TITLES[name]} {scope}, but {relations[other.sign]} it {other_scope}"
+        )
+        level = Level.WARNING if gain.sign == -other.sign else Level.NOTE
+        yield Finding(codes.VERDICTS_DIFFER, level, text)
+
+
 def _check_sites(run: Evidence) -> Iterator[Finding]:
     """Yield the sites that the headline leaves out, and those that are better off alone."""
     sites = run.get_result("benefit").get("sites", {})
@@ -153,7 +169,7 @@ def _check_sites(run: Evidence) -> Iterator[Finding]:
         if site["difference"] and classify_difference(site["difference"], run.headline) == "worse"
     }
     if worse:
-        text = f"local training is better at {abbreviate_names(worse)}"
+        text = f"local training is better at {abbreviate_names(worse)}, on the local test cases"
         yield Finding(codes.LOCAL_IS_BETTER, Level.WARNING, text)
 
 
@@ -303,6 +319,7 @@ CHECKS: list[Check] = [
         ALL_SITES_NOTE,
         when=lambda run: run.headline.is_fallback,
     ),
+    _check_test_sets,
     _check_sites,
     Rule(
         codes.FALSE_POSITIVES_PER_IMAGE,

@@ -27,6 +27,7 @@ from p2pftl.experiments.comparison.analysis.predictions import (
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.headline import (
     SITE_PREFIX,
+    Headline,
     make_within_site_metric,
 )
 from p2pftl.reporting.results.evaluation.partial_scores import (
@@ -302,9 +303,11 @@ def _compute_values(result: RunResult, metrics: Sequence[str]) -> dict[str, floa
 
 
 def _add_headline(result: RunResult, record: RunRecord, twins: TwinSelection) -> RunResult:
-    """Add the run's main score to its result, restricted to the sites of the selected twins."""
-    metric = record.headline.metric
-    result = replace(result, headline=metric)
+    """Name the run's main metric, and add the scores within the sites of the selected twins."""
+    headline = record.headline
+    result = replace(result, headline=headline.metric)
+    within_sites = headline.by_scope.get("own", headline)
+    metric = within_sites.metric
     if metric.key in result.metrics:
         return result
     # Keep the results of single patients, which give the paired confidence intervals.
@@ -317,23 +320,22 @@ def _add_headline(result: RunResult, record: RunRecord, twins: TwinSelection) ->
         result = replace(result, partial_scores={metric.key: scores, **result.partial_scores})
 
     metrics = [metric, SITE_ACCURACY] if record.classifier else [metric]
-    values = _read_stored_headline(record, twins)
+    values = _read_stored_headline(record, within_sites, twins)
     values |= _compute_values(result, [one.key for one in metrics])
     return replace(
         result, values={**result.values, **values}, metrics=result.metrics.extend(metrics)
     )
 
 
-def _read_stored_headline(record: RunRecord, twins: TwinSelection) -> dict[str, float | None]:
+def _read_stored_headline(
+    record: RunRecord, headline: Headline, twins: TwinSelection
+) -> dict[str, float | None]:
     """Return the scores within the selected twins' sites that follow from summary.json alone."""
-    key = record.headline.metric.key
+    key = headline.metric.key
     selected = {name for name in record.state.rows if name in twins}
     honest = {row.name for row in record.state.honest_twin_statuses}
     if selected == honest and not (twins.names and POOLED_TWIN in selected):
-        values = {key: record.headline.value}
-        if record.classifier:
-            values[SITE_ACCURACY.key] = record.classifier["by_image"]["accuracy"][0]
-        return values
+        return {key: headline.value, SITE_ACCURACY.key: headline.accuracy}
     by_site = record.benefit.get("sites", {})
     sites = [site for name, site in by_site.items() if name in selected and site["used"]]
     if record.detector or not sites:  # the mAP is not a mean over sites

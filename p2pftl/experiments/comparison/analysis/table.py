@@ -5,7 +5,7 @@ A row has the mean with its interval, the difference to the baseline and the ver
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -25,7 +25,6 @@ from p2pftl.experiments.comparison.analysis.run_results import (
     COST_METRICS,
     COSTS,
     PATIENT_METRICS,
-    SITE_ACCURACY,
     RunResult,
     TwinSelection,
     list_metrics_for_tables,
@@ -120,6 +119,11 @@ class ComparisonResults:
         baseline: variant that the others are compared with
         unequal_variants: variants whose conditions differ from those of the baseline
         folds: value of `data.folds`; if set, each entry of `runs` combines all folds of a seed
+
+    Attributes:
+        disputes: for each leading metric, the variants whose verdict is another on the other test
+            set. The two test sets are each site's own, and the common one.
+        headline_keys: the leading metrics, followed by the counterparts of the disputed ones
     """
 
     def __init__(
@@ -154,14 +158,20 @@ class ComparisonResults:
                 metric = measured[key.removeprefix("patient_")]
                 title = self.replace_patient_noun(f"{metric.title} by patient")
                 tabled = tabled.extend([replace(metric, key=key, title=title)])
-        # The headline comes first, followed by the accuracy of the same predictions.
-        self.headline_keys = [self.headline_metric.key]
-        has_accuracy = all(run.values.get(SITE_ACCURACY.key) is not None for run in runs)
-        if self.headline_metric.key.startswith(SITE_PREFIX) and has_accuracy:
-            self.headline_keys.append(SITE_ACCURACY.key)
-        self.metric_names = tuple(dict.fromkeys((*self.headline_keys, *tabled.keys)))
         self.metrics = tabled.extend(COSTS)
-        self.tables = {key: self.build_rows(key) for key in (*self.metric_names, *COST_METRICS)}
+        tables = {key: self.build_rows(key) for key in self.metrics.keys}
+        leading = self._list_leading_keys()
+        self.disputes = {key: found for key in leading if (found := _find_disputes(tables, key))}
+        self.headline_keys = [*leading, *map(_switch_test_set, self.disputes)]
+        self.metric_names = tuple(dict.fromkeys((*self.headline_keys, *tabled.keys)))
+        self.tables = {key: tables[key] for key in (*self.metric_names, *COST_METRICS)}
+
+    def _list_leading_keys(self) -> list[str]:
+        """Return the key of the headline and, for an AUROC, of the same predictions' accuracy."""
+        key = self.headline_metric.key
+        accuracy = key.replace("auroc", "accuracy")
+        has_accuracy = all(run.values.get(accuracy) is not None for run in self.runs)
+        return [key, accuracy] if accuracy != key and has_accuracy else [key]
 
     @property
     def seeds(self) -> list[int]:
@@ -211,7 +221,7 @@ class ComparisonResults:
     def findings(self) -> list[Finding]:
         """The findings of all runs and of the comparison itself, the gravest first."""
         # The comparison judges these from all runs together.
-        superseded = {codes.SITE_CONFOUNDED, codes.SINGLE_SEED}
+        superseded = {codes.SITE_CONFOUNDED, codes.SINGLE_SEED, codes.VERDICTS_DIFFER}
         if self.folds:  # every patient is tested
             superseded |= {codes.FEW_TEST_PATIENTS, codes.CLASS_NOT_TESTED, codes.SITES_NOT_SCORED}
         if self.headline_metric.test or self.headline_metric.key.startswith(SITE_PREFIX):
@@ -223,7 +233,7 @@ class ComparisonResults:
             row.variant: [found for run in self.list_runs(row.variant) for found in run.findings]
             for row in rows
         }
-        of_variants = {row.variant: [[*self._check_confounding(row)]] for row in rows}
+        of_variants = {row.variant: [[*self._check_variant(row)]] for row in rows}
         return sort_findings(
             [
                 *self._check_repeats(),
@@ -244,8 +254,14 @@ class ComparisonResults:
             text = "one seed cannot show a difference: another seed may give other results"
             yield Finding(codes.SINGLE_SEED, Level.WARNING, text)
 
-    def _check_confounding(self, row: VariantRow) -> Iterator[Finding]:
-        """Judge the site confounding of a variant by its median seed."""
+    def _check_variant(self, row: VariantRow) -> Iterator[Finding]:
+        """Judge a variant's verdicts, and the site confounding of its median seed."""
+        if any(row.variant in names for names in self.disputes.values()):
+            text = (
+                f"the test set matters: the comparison with {self.baseline} has one outcome within"
+                " sites and another on the common test set, so report both"
+            )
+            yield Finding(codes.VERDICTS_DIFFER, Level.WARNING, text)
         if found := [run.confounding for run in self.list_runs(row.variant) if run.confounding]:
             found.sort(key=lambda one: one.site_share or 0.0)
             for warning in found[len(found) // 2].list_warnings():
@@ -344,6 +360,22 @@ class ComparisonResults:
         values = [value for each in estimates for value in each.values]
         limits = self.metrics[metric].infer_range(values)
         return [replace(each, limits=limits) for each in estimates]
+
+
+def _switch_test_set(key: str) -> str:
+    """Turn the key of a metric within sites into that on the common test set, or back."""
+    return key.removeprefix(SITE_PREFIX) if key.startswith(SITE_PREFIX) else SITE_PREFIX + key
+
+
+def _find_disputes(tables: Mapping[str, Sequence[VariantRow]], key: str) -> list[str]:
+    """Return the variants whose verdict on a metric changes with the test set."""
+    disputed = []
+    for pair in zip(tables[key], tables.get(_switch_test_set(key), ()), strict=False):
+        # A split that may leak gets no verdict, but readers still go by the differences.
+        first, second = (replace(row, may_leak=False).verdict for row in pair)
+        if first and second and first.claim != second.claim:
+            disputed.append(pair[0].variant)
+    return disputed
 
 
 def _choose_headline_metric(runs: Sequence[RunResult], measured: MetricSet) -> Metric:

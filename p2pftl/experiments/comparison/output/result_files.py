@@ -69,10 +69,10 @@ def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Ite
     difference = f", difference to {results.baseline}" if results.has_several_variants else ""
     yield f"{title}{twins}, {seeds}: mean [95 % interval]{difference}"
     yield from _indent(tables.build_metric_table(results, lead.key))
-    for key in results.headline_keys[1:]:
-        yield results.metrics[key].title
-        yield from _indent(tables.build_metric_table(results, key))
     yield f"scored: {results.describe_scope(lead.key)}"
+    for key in results.headline_keys[1:]:
+        yield f"{results.metrics[key].title} ({results.describe_scope(key)})"
+        yield from _indent(tables.build_metric_table(results, key))
     if results.unequal_variants:
         yield "* not under the same conditions as the baseline: see Fairness checks in the report"
     yield from (

@@ -60,10 +60,10 @@ def tabulate_site_results(run: RunRecord) -> Table:
     titles = {USED: "this run"}
     if any(site[OWN] for _, site in sites):
         titles |= {OWN: "local training", "difference": "difference"}
-    if run.headline.scope == "own":
+    if overall := run.headline.by_scope.get("own"):
         patients = sum(site["patients"] for site in known.values() if site[USED] or run.detector)
-        total = {USED: run.headline.score, "patients": patients}
-        if gain := run.headline.gains.get(LOCAL):
+        total = {USED: overall.score, "patients": patients}
+        if gain := overall.gains.get(LOCAL):
             total |= {OWN: gain.baseline, "difference": gain.difference}
         sites.append((Cell("overall", style="strong"), total))
     rows = [

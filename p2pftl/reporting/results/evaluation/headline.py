@@ -2,13 +2,15 @@
 
 The terminal, the report, the Python API and `p2pftl compare` all show this result.
 
-A hospital uses the model of its own twin. The headline therefore scores each test patient with the
-final model of the patient's site. This holds for every method, so the headlines of shared,
-personalised and local models are comparable. Classifiers are judged by the AUROC, which does not
-depend on a threshold, and other tasks by their leading metric.
+A hospital uses the model of its own twin. If the twins are sites, the headline therefore scores
+each test patient with the final model of the patient's site. If p2pftl has dealt out the patients
+itself, every model is scored on the common test set, as in the literature: under label skew, a
+twin's own test patients reward a model that knows only that twin's classes. The common test set
+also serves if too few sites can be scored alone. `evaluate.lead` overrides the choice.
 
-Some test sets cannot be scored within sites, for example if each site has only one class. Every
-model is then scored on the patients of all sites. `evaluate.lead` overrides this choice.
+The score on the other test set is kept too, and is shown if it leads to another verdict.
+Classifiers are judged by the AUROC, which does not depend on a threshold, and other tasks by their
+leading metric.
 """
 
 from __future__ import annotations
@@ -32,6 +34,8 @@ from p2pftl.reporting.results.run_state import RunState
 
 LOCAL = "local"
 TRANSFER = "transfer"
+BASELINE_TITLES = {LOCAL: "local training", TRANSFER: "training without transfer"}
+SCOPE_TITLES = {"own": "within sites", "all": "on the common test set"}
 SITE_PREFIX = "site_"
 FEW_TEST_PATIENTS = 30
 MAY_LEAK = "not split by patient"
@@ -54,6 +58,12 @@ class Gain:
     baseline: Interval
     difference: Interval
 
+    @property
+    def sign(self) -> int:
+        """1 or -1 if the difference's interval lies above or below zero, otherwise 0."""
+        _, low, high = self.difference
+        return int((low or 0) > 0) - int((high or 0) < 0)
+
 
 @dataclass(frozen=True)
 class Headline:
@@ -71,6 +81,8 @@ class Headline:
             no benefit, because a model of more sites has seen more of the test patients.
         parts: the score of each structure, if the score is their mean; None for an untested one
         is_fallback: whether the scope is "all" only because a score within sites was impossible
+        accuracy: a classifier's accuracy in the same scope, at its threshold
+        other: the same result for the other of the scopes "own" and "all", if it can be computed
     """
 
     metric: Metric
@@ -80,6 +92,23 @@ class Headline:
     may_leak: bool = False
     parts: Mapping[str, Interval | None] = field(default_factory=dict)
     is_fallback: bool = False
+    accuracy: float | None = None
+    other: Headline | None = None
+
+    @property
+    def disputed_gains(self) -> dict[str, tuple[Gain, Gain]]:
+        """This gain and that of the `other` test set, for each baseline whose verdicts differ."""
+        others = self.other.gains if self.other else {}
+        return {
+            name: (gain, other)
+            for name, gain in self.gains.items()
+            if gain and (other := others.get(name)) and gain.sign != other.sign
+        }
+
+    @property
+    def by_scope(self) -> dict[str, Headline]:
+        """This result and the `other`, by their scopes."""
+        return {one.scope: one for one in filter(None, (self, self.other))}
 
     @property
     def caveats(self) -> list[str]:
@@ -143,16 +172,7 @@ def read_headline_score(summary: Mapping[str, Any]) -> Headline:
     An unfinished run has no test predictions. Its headline is the mean of the twins' last scores.
     """
     if entry := summary.get("headline"):
-        gains = {
-            name: gain and Gain(tuple(gain["baseline"]), tuple(gain["difference"]))
-            for name, gain in entry["gains"].items()
-        }
-        score = entry["score"] and tuple(entry["score"])
-        parts = {name: part and tuple(part) for name, part in entry.get("parts", {}).items()}
-        may_leak = entry.get("may_leak", False)
-        is_fallback = entry.get("is_fallback", False)
-        metric = Metric(**entry["metric"])
-        return Headline(metric, entry["scope"], score, gains, may_leak, parts, is_fallback)
+        return _parse_headline(entry)
     metric = MetricSet.from_list(summary["metrics"]).leading
     means = {LOCAL: summary["local_baseline"]["mean"]} if "local_baseline" in summary else {}
     return _build_headline(
@@ -160,6 +180,24 @@ def read_headline_score(summary: Mapping[str, Any]) -> Headline:
         _average_values([summary["mean"].get(metric.key)]),
         {name: _average_values([mean.get(metric.key)]) for name, mean in means.items()},
         is_own="sites" in summary,
+    )
+
+
+def _parse_headline(entry: Mapping[str, Any]) -> Headline:
+    gains = {
+        name: gain and Gain(tuple(gain["baseline"]), tuple(gain["difference"]))
+        for name, gain in entry["gains"].items()
+    }
+    return Headline(
+        metric=Metric(**entry["metric"]),
+        scope=entry["scope"],
+        score=entry["score"] and tuple(entry["score"]),
+        gains=gains,
+        may_leak=entry.get("may_leak", False),
+        parts={name: part and tuple(part) for name, part in entry.get("parts", {}).items()},
+        is_fallback=entry.get("is_fallback", False),
+        accuracy=entry.get("accuracy"),
+        other=entry.get("other") and _parse_headline(entry["other"]),
     )
 
 
@@ -219,12 +257,28 @@ def compute_headline_score(run: EvaluatedRun, baselines: Mapping[str, EvaluatedR
     headline = _build_headline(metric, score, others, is_own=is_own)
     has_sites = len(run.predictions.tested_twins) > 1 and "tested_site" not in run.state.facts.data
     is_fallback = headline.scope == "all" and test.lead != "all" and has_sites
+    classifier = run.predictions.tabulate()
+    accuracy = classifier and classifier.estimate_metric("accuracy")
     return replace(
         headline,
+        accuracy=accuracy.interval[0] if accuracy else None,
         may_leak=may_divide_patients(run.state.facts.split_unit),
         parts=parts,
         is_fallback=is_fallback,
     )
+
+
+def add_other_scope(
+    headline: Headline, run: EvaluatedRun, baselines: Mapping[str, EvaluatedRun]
+) -> Headline:
+    """Add the result on the common test set to one within sites, or the other way round.
+
+    `run` and `baselines` hold all predictions, before `select_headline_predictions`.
+    """
+    test = replace(run.predictions.test, lead="all" if headline.scope == "own" else "auto")
+    switched = run._replace(predictions=replace(run.predictions, test=test))
+    other = compute_headline_score(*select_headline_predictions(switched, baselines))
+    return headline if other.scope == headline.scope else replace(headline, other=other)
 
 
 def _build_headline(
@@ -305,7 +359,9 @@ def _estimate_score(run: EvaluatedRun, metric: Metric) -> Estimate | None:
         return average_models([detector.score().get(metric.key) for detector in detectors])
     if by_case := _collect_case_scores(run, metric):
         return by_case.estimate()
-    return _average_over_sites(predictions) if test.is_within_sites else mean_over_twins
+    if test.is_within_sites:
+        return _average_over_sites(predictions)
+    return predictions.on_common_test or mean_over_twins
 
 
 def _estimate_parts(run: EvaluatedRun, metric: Metric) -> dict[str, Interval | None]:

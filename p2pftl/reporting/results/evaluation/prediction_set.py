@@ -43,7 +43,7 @@ class HeldOutSet:
         origins: the true site or scanner of each image, as far as it is known
         columns: ordered group names for each key of `subgroups` that is a column of the data table
         covariate_baselines: covariates -> logits [N, classes] from those covariates alone
-        lead: the scenario's `evaluate.lead`
+        lead: the scenario's `evaluate.lead`, with "all" for "auto" unless the twins are sites
         is_within_sites: whether each site is scored separately, with its own model
     """
 
@@ -110,6 +110,8 @@ class RunPredictionSet:
     detectors: dict[str, DetectorPredictions] = field(default_factory=dict, kw_only=True)
     at_sites: dict[str, Estimate | None] = field(default_factory=dict, kw_only=True)
     """For other tasks, each twin's leading metric on the test cases of its own site."""
+    on_common_test: Estimate | None = field(default=None, kw_only=True)
+    """For other tasks, the twins' mean leading metric on the test cases of all sites."""
     local: RunPredictionSet | None = field(default=None, kw_only=True)
     """Predictions of the local-only models of a live site."""
     is_calibrated: bool = field(default=True, kw_only=True)

@@ -33,6 +33,7 @@ from p2pftl.reporting.results.evaluation.detections import (
 from p2pftl.reporting.results.evaluation.headline import (
     LOCAL,
     EvaluatedRun,
+    add_other_scope,
     compute_headline_score,
     select_headline_predictions,
 )
@@ -55,17 +56,15 @@ def summarize_test_results(
     Args:
         baselines: the finished baselines, under the keys LOCAL and TRANSFER
     """
-    selected, baselines = select_headline_predictions(run, baselines)
-    local = baselines[LOCAL].predictions if LOCAL in baselines else None
+    selected, compared = select_headline_predictions(run, baselines)
+    headline = add_other_scope(compute_headline_score(selected, compared), run, baselines)
+    local = compared[LOCAL].predictions if LOCAL in compared else None
     evaluation = _summarize_evaluation(selected.predictions, run.state, local)
     # Confounding shows only when a model is applied across sites, so it needs all predictions.
     labels = "classifier" in evaluation and run.state.facts.data.get("site_labels")
     if labels:
         evaluation |= _summarize_confounding(labels, run)
-    return {
-        "headline": compute_headline_score(selected, baselines).to_dict(),
-        "evaluation": evaluation,
-    }
+    return {"headline": headline.to_dict(), "evaluation": evaluation}
 
 
 def _summarize_evaluation(

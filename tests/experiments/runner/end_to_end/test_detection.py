@@ -31,7 +31,7 @@ def run(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch) 
             app, ["run", str(file), "--executor", "local", "--out", str(tmp_path / name), "-q"]
         )
         assert result.exit_code == 0, result.output
-        assert "mAP@0.5 within sites" in result.output
+        assert "mAP@0.5" in result.output
         return tmp_path / name
 
     return finished
@@ -54,7 +54,7 @@ def test_gossip_detection_run_is_deterministic_and_reports_detection_metrics(
         assert twin["device"]["lifecycle"] == "active"
     assert found["mean"]["map_50"] is not None
     page = (first / "report.html").read_text()
-    assert "mAP@0.5 within sites" in page
+    assert "<dt>mAP@0.5</dt>" in page
     assert "to find nodule" in page
     assert "Effect on training" in page
     for name in ("ct-01", "ct-02"):
@@ -77,6 +77,8 @@ def test_gossip_detection_run_is_deterministic_and_reports_detection_metrics(
         assert TRUE_BOX_RGB in colours
     detector = found["evaluation"]["detector"]
     assert detector["all"]["map_50"] == found["headline"]["score"]
+    assert found["headline"]["score"][0] == pytest.approx(found["mean"]["map_50"], abs=1e-6)
+    assert found["headline"]["other"]["metric"]["key"] == "site_map_50"
     for name, scores in detector["subgroups"]["site"].items():
         own = found["twins"][name]["test"]["own_map_50"]
         assert (scores["map_50"] or [None])[0] == pytest.approx(own, abs=1e-6)

@@ -7,6 +7,8 @@ from p2pftl.core.intervals import estimate_mean
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.reporting.results.evaluation.headline import (
     EvaluatedRun,
+    Gain,
+    Headline,
     compute_headline_score,
     select_headline_predictions,
 )
@@ -87,3 +89,15 @@ def test_false_positive_of_one_twin_counts_in_the_mean_over_twins():
     estimate = average_scores_over_twins(scores)["dice"].estimate()
     assert estimate.value == pytest.approx((0.8 + 0.4) / 2)
     assert estimate.influence == pytest.approx([0.0875, 0.0125, -0.05, -0.05, 0])
+
+
+@pytest.mark.parametrize(
+    ("difference", "is_disputed"),
+    [((0.5, 0.4, 0.6), False), ((0.1, -0.1, 0.3), True), ((-0.2, -0.3, -0.1), True)],
+)
+def test_gain_is_disputed_only_if_other_test_set_gives_another_verdict(difference, is_disputed):
+    score = (0.8, 0.7, 0.9)
+    other = Headline(Metric("auroc"), "own", score, {"local": Gain(score, difference)})
+    gains = {"local": Gain(score, (0.2, 0.1, 0.3)), "transfer": None}
+    headline = Headline(Metric("auroc"), "all", score, gains, other=other)
+    assert bool(headline.disputed_gains) == is_disputed
