@@ -215,6 +215,7 @@ def what_if(
     """Predict how many of a model's decisions flip with another kernel, dose or HU offset.
 
     Without --dose, --kernel and --hu-offset, it tries a range of each. It needs no labels.
+    A kernel that was not fitted with twin fit --pair gives a stress test, not a prediction.
     """
     page = out if out.suffix == ".html" else Path(f"{out}.html")
     figures = page.with_suffix(".json")
@@ -243,6 +244,8 @@ def what_if(
     print_text(f"data {report.describe_data(result)}")
     print_text(format_table(report.tabulate_outcomes(result)).rstrip())
     print_text(report.describe_worst_change(result))
+    for finding in result.findings:
+        print_text(str(finding))
     if tolerances := report.tabulate_tolerances(result):
         print_text(f"Single changes that flip at most {100 * max_flips:g} % of the decisions:")
         print_text(format_table(tolerances).rstrip())

@@ -186,8 +186,9 @@ class Model:
 
         Without `dose`, `kernel` and `hu_offset`, a range of each is tried. The first row is for
         the stored images. The columns `flips` and, with labels, `sensitivity` and `specificity`
-        have their 95 % limits in `flips_low`, `flips_high` and so on. The table's `attrs` hold
-        the tolerances.
+        have their 95 % limits in `flips_low`, `flips_high` and so on. A row with
+        `is_stress_test` does not predict a real change. The table's `attrs` hold the `findings`
+        that say why, and the `tolerances`.
 
         Args:
             data: a file or folder of images; or a table, scenario or run folder, for their labels
@@ -224,6 +225,8 @@ class Model:
         )
         with grant_trust(trust):
             result = run_what_if(self._trained, Path(data).expanduser(), options)
+        for finding in result.findings:
+            notices.info(str(finding))
         for note in what_if_report.list_limitations(result):
             notices.info(f"note {note}")
         if out:
@@ -234,6 +237,7 @@ class Model:
                 raise trained_model.make_write_error(page, error) from None
         table = make_table(result.list_rows(), None)
         table.attrs["tolerances"] = result.to_document()["tolerances"]
+        table.attrs["findings"] = result.to_document()["findings"]
         return table
 
     @show_notices()

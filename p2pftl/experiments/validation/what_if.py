@@ -19,6 +19,7 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError, UsageError
+from p2pftl.core.findings import Finding, Level, sort_findings
 from p2pftl.core.intervals import (
     Bools,
     Estimate,
@@ -28,10 +29,11 @@ from p2pftl.core.intervals import (
     estimate_proportion,
 )
 from p2pftl.core.utils.progress import track_items
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.dicom.kernels import find_kernel_group
 from p2pftl.data.kernel_table import BUILT_IN_KERNELS, Kernel, find_kernel
 from p2pftl.data.previews import encode_image
-from p2pftl.data.stored_scan import StoredScan
+from p2pftl.data.stored_scan import COARSE_PIXEL_MM, StoredScan
 from p2pftl.experiments.inference.prediction import (
     check_dataset_range,
     predict_cohort,
@@ -43,10 +45,21 @@ from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.experiments.validation.what_if_data import Cases, RescannableData, open_data
 from p2pftl.reporting.results.what_if import Outcome, Rates, WhatIfResult
 from p2pftl.scanner.qa.verdicts import QaLimits
-from p2pftl.scanner.synthetic.rescan import Rescan
+from p2pftl.scanner.synthetic.rescan import Rescan, RescanTally
 
 SWEEP_DOSES = (0.69, 0.5, 0.25)  # the first raises the noise just beyond the default QA limit
 SWEEP_OFFSETS = (-50.0, -20.0, -5.0, 5.0, 20.0, 50.0)  # HU
+_NOISE_DOUBTS = {
+    "lung": (
+        "Lung texture then counts as noise, so a lower dose adds too much: 1.4 to 2 times on lung"
+        " crops. Whole slices avoid this"
+    ),
+    "settings": (
+        f"They have too little tissue, or pixels above {COARSE_PIXEL_MM:g} mm. The added noise"
+        f" follows the header, or else {AcquisitionSettings.mas:g} mAs, and can be off by a factor"
+        " of two"
+    ),
+}
 _RATES = ("sensitivity", "specificity")
 
 
@@ -128,6 +141,7 @@ def run_what_if(model: TrainedModel, path: Path, options: WhatIfOptions) -> What
     outcomes = []
     examples = {}
     refusals = {}
+    findings: list[Finding] = []
     with tempfile.TemporaryDirectory() as scratch:
         data = open_data(model, path, Path(scratch))
         trained_window = model.card["input"].get("hu_window")
@@ -141,14 +155,20 @@ def run_what_if(model: TrainedModel, path: Path, options: WhatIfOptions) -> What
         before = _predict(model, data)
         cases = data.list_cases()
         for trial in track_items("trying changes", trials):
+            tally = RescanTally()
+            change = replace(trial.change, tally=tally)
             try:
-                after = _predict(model, data, trial.change, before if with_previews else None)
+                after = _predict(model, data, change, before if with_previews else None)
             except ScenarioError as error:
                 if not options.is_sweep:
                     raise
                 refusals[trial.title] = error.with_traceback(None)
                 continue
-            outcomes.append(_compare(model, cases, trial, before, after))
+            doubts = [*_check_kernel(change, tally), *_check_noise(change, tally, data)]
+            if trial.setting != "combined":  # its parts have been reported
+                findings += doubts
+            outcome = _compare(model, cases, trial, before, after)
+            outcomes.append(replace(outcome, is_stress_test=any(one.is_grave for one in doubts)))
             if after.example:
                 examples[trial.title] = after.example
         if not outcomes:
@@ -173,7 +193,40 @@ def run_what_if(model: TrainedModel, path: Path, options: WhatIfOptions) -> What
             *notes,
         ],
         previews=previews,
+        findings=sort_findings(findings),
     )
+
+
+def _check_kernel(change: Rescan, tally: RescanTally) -> Iterator[Finding]:
+    """Yield a warning unless the change of kernel was fitted for every slice."""
+    if change.kernel and tally.unfitted:
+        cause = "a built-in kernel only stands for a group of real ones"
+        if change.kernel in change.kernels:
+            cause = (
+                f"no filter to {change.kernel} was fitted for the kernel of {tally.unfitted:,} of"
+                f" {tally.slices:,} slices"
+            )
+        text = (
+            f"{cause}, so a real change can flip far more or far fewer decisions. For a prediction,"
+            " reconstruct one scan with both kernels, run p2pftl twin fit --pair OLD NEW --out"
+            " kernels.yaml, and pass that file as --kernels"
+        )
+        yield Finding(codes.UNFITTED_KERNEL, Level.WARNING, text)
+
+
+def _check_noise(change: Rescan, tally: RescanTally, data: RescannableData) -> Iterator[Finding]:
+    """Yield the slices whose noise was not measured in soft tissue; a warning if most are such."""
+    unmeasured = {source: tally.noise[source] for source in _NOISE_DOUBTS}
+    if data.is_synthetic:  # these very settings have made the noise
+        del unmeasured["settings"]
+    level = Level.WARNING if 2 * sum(unmeasured.values()) > tally.slices else Level.NOTE
+    for source, count in unmeasured.items():
+        if count and change.dose < 1:
+            text = (
+                f"the noise of {count:,} of {tally.slices:,} slices could not be measured in soft"
+                f" tissue. {_NOISE_DOUBTS[source]}"
+            )
+            yield Finding(codes.UNMEASURED_NOISE, level, text)
 
 
 def _check_range(name: str, value: float, lowest: float, highest: float) -> None:

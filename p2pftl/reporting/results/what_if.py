@@ -8,6 +8,7 @@ from itertools import takewhile
 from typing import Any
 
 from p2pftl import __version__
+from p2pftl.core.findings import Finding
 from p2pftl.core.intervals import Interval
 from p2pftl.scanner.qa.verdicts import QaLimits
 
@@ -25,6 +26,8 @@ class Outcome:
         change: the change in words
         flips: share of all decisions that differ from those on the stored images
         changed_images: number of images that the change altered
+        is_stress_test: whether the size of the change rests on no measurement. The flips then show
+            that the model is sensitive, but do not predict those of a real change.
     """
 
     setting: str
@@ -33,6 +36,11 @@ class Outcome:
     flips: Interval
     changed_images: int
     rates: Rates
+    is_stress_test: bool = False
+
+    @property
+    def kind(self) -> str:
+        return "stress test" if self.is_stress_test else "prediction"
 
 
 @dataclass(frozen=True)
@@ -67,6 +75,7 @@ class WhatIfResult:
         rates: the scores on the stored images
         max_flips: the share of flipped decisions that is tolerated
         previews: PNG files of an image before and after, by `Outcome.change`
+        findings: why changes are stress tests, or less exact
     """
 
     model: Mapping[str, object]
@@ -81,13 +90,14 @@ class WhatIfResult:
     qa_limits: QaLimits
     notes: Sequence[str]
     previews: Mapping[str, tuple[bytes, bytes]] = field(default_factory=dict, repr=False)
+    findings: Sequence[Finding] = ()
 
     def select(self, setting: str) -> list[Outcome]:
         """Return the outcomes of changing one setting alone."""
         return [outcome for outcome in self.outcomes if outcome.setting == setting]
 
     def list_tolerances(self) -> Iterator[Tolerance]:
-        """Yield the tolerance for a lower dose and for offsets of each sign, if they were tried."""
+        """Yield the tolerance for a lower dose and for offsets of each sign, from predictions."""
         qa = self.qa_limits
         qa_dose = 1 / (1 + qa.sd_share) ** 2  # at which quantum noise reaches its limit
         for setting, start, qa_limit in (
@@ -106,6 +116,7 @@ class WhatIfResult:
                 "change": one.change,
                 "setting": one.setting,
                 "value": one.value,
+                "is_stress_test": one.is_stress_test,
             }
             for name, interval in {"flips": one.flips, **one.rates}.items():
                 columns = name, f"{name}_low", f"{name}_high"
@@ -123,7 +134,9 @@ class WhatIfResult:
         def measure(value: float) -> float:
             return (value - start) / (qa_limit - start)
 
-        flips = {float(outcome.value): outcome.flips for outcome in self.select(setting)}
+        flips = {
+            float(one.value): one.flips for one in self.select(setting) if not one.is_stress_test
+        }
         tried = sorted((value for value in flips if measure(value) > 0), key=measure)
         if not tried:
             return None

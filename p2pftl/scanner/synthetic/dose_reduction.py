@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -42,6 +43,7 @@ QUIET_SHARE = 0.25  # edges only add power, so a low quantile over the blocks sh
 BAND_EDGES = (0.15, 0.26, 0.36, 0.46, 0.7)  # 1/pixel; anatomy dominates below the first
 
 Mask = npt.NDArray[np.bool_]
+NoiseSource = Literal["soft tissue", "lung", "settings"]
 
 
 def draw_added_noise(
@@ -50,8 +52,10 @@ def draw_added_noise(
     reconstruction: AcquisitionSettings,
     dose: float,
     generator: np.random.Generator,
-) -> Image:
+) -> tuple[Image, NoiseSource]:
     """Return the noise [n, n] in HU that a share `dose` of the dose adds to a slice [n, n].
+
+    The second result tells where the level of the noise comes from.
 
     Args:
         scan: the slice's settings, with a known spacing
@@ -65,16 +69,17 @@ def draw_added_noise(
         mas=scan.mas or reconstruction.mas,
         slice_mm=abs(scan.slice_mm or reconstruction.slice_mm),
     )
-    blocks = _find_tissue_blocks(hu)
+    blocks, source = _find_tissue_blocks(hu)
     if scan.is_coarse or blocks.sum() < MIN_BLOCKS:
-        return generate_added_noise(hu[None], settings, dose, pixel_mm, generator)[0].numpy()
+        added = generate_added_noise(hu[None], settings, dose, pixel_mm, generator)
+        return added[0].numpy(), "settings"
     sigma = noise_sigma(hu[None], settings, pixel_mm)[0][0].numpy()
     noise = _draw_unit_noise(len(hu), settings.curve, pixel_mm, generator)
     block_sigma = _cut_into_blocks(sigma)[blocks].mean((1, 2), keepdims=True)
     measured = _cut_into_blocks(hu)[blocks] / block_sigma
     gain = _match_spectra(_cut_into_blocks(noise), measured, pixel_mm)
     noise = apply_gain(noise, (pixel_mm, pixel_mm), gain)
-    return np.asarray(math.sqrt(1 / dose - 1) * sigma * noise, np.float32)
+    return np.asarray(math.sqrt(1 / dose - 1) * sigma * noise, np.float32), source
 
 
 def _draw_unit_noise(
@@ -93,7 +98,7 @@ def _cut_into_blocks(image: Image) -> Image:
     return grid.swapaxes(1, 2).reshape(-1, BLOCK, BLOCK)
 
 
-def _find_tissue_blocks(hu: Image) -> Mask:
+def _find_tissue_blocks(hu: Image) -> tuple[Mask, NoiseSource]:
     """Mark the blocks of soft tissue or, if there are few, those of any tissue but bone."""
     blocks = _cut_into_blocks(hu).reshape(-1, BLOCK**2)
     means = blocks.mean(1)
@@ -103,7 +108,9 @@ def _find_tissue_blocks(hu: Image) -> Mask:
     soft, tissue = (
         is_noisy & (low < means) & (means < high) for low, high in (SOFT_TISSUE_HU, TISSUE_HU)
     )
-    return np.asarray(soft if soft.sum() >= max(MIN_BLOCKS, tissue.sum() / 3) else tissue)
+    if soft.sum() >= max(MIN_BLOCKS, tissue.sum() / 3):
+        return soft, "soft tissue"
+    return tissue, "lung"
 
 
 def _match_spectra(noise: Image, measured: Image, pixel_mm: float) -> Curve:

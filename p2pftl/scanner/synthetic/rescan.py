@@ -11,6 +11,7 @@ every process computes the same image. Rescanned images are not cached.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -36,6 +37,21 @@ HIGHEST_HU = 2**15 - 1 + PADDING_HU  # fits into int16, also as HU + 1024
 WHITE = 255
 
 
+@dataclass
+class RescanTally:
+    """How many of the rescanned slices rest on a measurement.
+
+    Attributes:
+        slices: number of rescanned slices
+        unfitted: number of slices whose change of kernel was not fitted on that pair of kernels
+        noise: number of slices by the source of their noise level; see `draw_added_noise`
+    """
+
+    slices: int = 0
+    unfitted: int = 0
+    noise: Counter[str] = field(default_factory=Counter)
+
+
 @dataclass(frozen=True)
 class Rescan:
     """A change of scan settings for stored images. The defaults change nothing.
@@ -49,6 +65,7 @@ class Rescan:
         declared: the original settings, for images that do not record them
         seed: selects the noise
         earlier: a rescan that this one includes, and whose noise it keeps
+        tally: counts the slices that this rescan and its copies change in this process
 
     Raises:
         ScenarioError: E118 for an unknown kernel, or a dose that is not in (0, 1]
@@ -62,6 +79,7 @@ class Rescan:
     declared: StoredScan = field(default_factory=StoredScan)
     seed: int = 0
     earlier: Rescan | None = None
+    tally: RescanTally | None = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         if self.kernel is not None:
@@ -83,6 +101,9 @@ class Rescan:
             ScenarioError: see `check`
         """
         scan = self._complete(scan)
+        if self.tally:
+            self.tally.slices += 1
+            self.tally.unfitted += not self._is_fitted(scan)
         image = np.maximum(hu, PADDING_HU, dtype=np.float32)
         if (gain := self._find_gain(scan)) is not None:
             image = apply_gain(image, _require_spacing(scan), gain)
@@ -108,7 +129,7 @@ class Rescan:
         rescanned = self.apply(hu, StoredScan())
         # A saturated pixel may lie far outside the window, where noise or an offset would not show.
         is_saturated = (levels == WHITE) | ((levels == 0) & (black > AIR_HU))
-        filter_only = replace(self, dose=1.0, hu_offset=0.0, condition=NO_FAULTS)
+        filter_only = replace(self, dose=1.0, hu_offset=0.0, condition=NO_FAULTS, tally=None)
         if is_saturated.any() and filter_only != self:
             rescanned[is_saturated] = filter_only.apply(hu, StoredScan())[is_saturated]
         change = rescanned - np.maximum(hu, PADDING_HU)  # a border darker than air stays so
@@ -181,6 +202,16 @@ class Rescan:
                     return custom
         return None
 
+    def _is_fitted(self, scan: StoredScan) -> bool:
+        """Return whether each change of kernel, if any, was measured on that very pair."""
+        if self.kernel is None:
+            return True
+        # A built-in kernel stands for a group, whose members differ.
+        if self.kernel not in self.kernels or (self.earlier and not self.earlier._is_fitted(scan)):
+            return False
+        measured = (self.kernel, *self.kernels[self.kernel].gain_from)
+        return self._find_original_kernel(scan) in measured
+
     def _find_gain(self, scan: StoredScan) -> Curve | None:
         """Return the filter to the new kernel, or None if the image already has that kernel."""
         if self.kernel is None:
@@ -214,7 +245,7 @@ class Rescan:
         if self._adds_noise:
             kernel = self.kernel or self._find_original_kernel(scan) or AcquisitionSettings.kernel
             reconstruction = AcquisitionSettings(kernel=kernel, kernels=self.kernels)
-            square += sum(
+            draws = [
                 draw_added_noise(
                     square,
                     scan,
@@ -223,7 +254,10 @@ class Rescan:
                     make_generator(seed, "rescan", noise_key + k),
                 )
                 for k, (dose, seed) in enumerate(self._list_noise_draws())
-            )
+            ]
+            square += sum(noise for noise, _ in draws)
+            if self.tally:
+                self.tally.noise.update({source for _, source in draws})
         batch = torch.from_numpy(square)[None]
         sample_mm = TYPICAL_GEOMETRY.sample_spacing_mm
         return apply_artefacts(batch, batch, self.condition, pixel_mm, sample_mm)[0].numpy()[inside]

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pydicom
 import pytest
+from PIL import Image
 
 import p2pftl
 from p2pftl.cli.models import what_if
@@ -142,6 +143,53 @@ def test_sweep_notes_impossible_changes_but_asking_for_them_is_refused(train, ro
             model.what_if(root / "png", **keys)
     with pytest.raises(P2pftlError, match="E620"):
         p2pftl.load_model(train("regression")).what_if(root / "dicom")
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("kernel", "is_stress_test"),
+    [("Pair", False), ("Third", True), ("Sheet", True), ("soft", True), ("bone", True)],
+)
+def test_kernel_is_a_prediction_only_if_fitted_from_that_of_the_images(
+    kernel, is_stress_test, train, root, tmp_path
+):
+    kernels = {
+        "B70f": {"group": "bone"},
+        "L": {"group": "lung"},
+        "Pair": {"group": "soft", "gain_from": {"B70f": [[0.3, 0.5]]}},
+        "Third": {"group": "soft", "gain_from": {"L": [[0.3, 0.5]]}},
+        "Sheet": {"group": "soft", "mtf": [[0.3, 0.5], [0.6, 0.1]]},
+    }
+    (tmp_path / "k.yaml").write_text(json.dumps({"kernels": kernels}))
+    model = p2pftl.load_model(train("dicom"))
+    table = model.what_if(
+        root / "slices.csv", kernel=kernel, hu_offset=5, kernels=tmp_path / "k.yaml"
+    )
+    expected = {"": False, "hu_offset": False, "kernel": is_stress_test, "combined": is_stress_test}
+    assert dict(zip(table.setting, table.is_stress_test, strict=True)) == expected
+    assert [one["code"] for one in table.attrs["findings"]] == (["E860"] if is_stress_test else [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("lungs", "pixel_mm", "unmeasured"), [(0, 0.8, 0), (1, 0.8, 1), (3, 0.8, 3), (0, 2.0, 4)]
+)
+def test_noise_not_measured_in_soft_tissue_is_counted_and_gives_no_tolerance_if_common(
+    lungs, pixel_mm, unmeasured, train, tmp_path, capsys
+):
+    (tmp_path / "crops").mkdir()
+    for k in range(4):
+        levels = np.random.default_rng(k).normal(35 if k < lungs else 185, 4, (64, 64))
+        levels[0, 0] = 255  # a saturated picture is rescanned twice, but counts once
+        Image.fromarray(levels.astype(np.uint8)).save(tmp_path / f"crops/{k}.png")
+    model = train("pictures")
+    what_if(model, tmp_path / "crops", dose=[0.25, 0.5], pixel_mm=pixel_mm, out=tmp_path / "w")
+    result = json.loads((tmp_path / "w.json").read_text())
+    assert {one["is_stress_test"] for one in result["outcomes"]} == {unmeasured > 2}
+    assert bool(result["tolerances"]) == (unmeasured <= 2)
+    assert [one["code"] for one in result["findings"]] == (["E861"] if unmeasured else [])
+    for shown in (capsys.readouterr().out, (tmp_path / "w.html").read_text()):
+        assert (f"{unmeasured} of 4 slices" in shown) == bool(unmeasured)
 
 
 def test_tolerance_ends_at_first_failure_and_never_widens_a_qa_limit():

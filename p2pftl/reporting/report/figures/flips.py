@@ -39,9 +39,25 @@ class FlipChart:
             points = dict(sorted(points.items()))
         values = np.array([*points])
         flips, low, high = 100 * np.array([*points.values()], float).T
+        stressed = [one.value for one in result.select(self.setting) if one.is_stress_test]
         axes.plot(values, flips, "o-" if is_curve else "o", c=BLUE, ms=4, clip_on=False)
         axes.vlines(values, low, high, color=BLUE, lw=0.8)
-        axes.axhline(100 * result.max_flips, c=VERMILION, ls="--", lw=1, label="tolerated flips")
+        if stressed:
+            heights = [100 * points[value][0] for value in stressed]
+            axes.plot(
+                stressed,
+                heights,
+                "o",
+                c=BLUE,
+                mfc="white",
+                ms=5,
+                zorder=3,
+                clip_on=False,
+                label="stress test",
+            )
+        if len(stressed) < len(result.select(self.setting)):
+            limit = 100 * result.max_flips
+            axes.axhline(limit, c=VERMILION, ls="--", lw=1, label="tolerated flips")
         for tolerance in result.list_tolerances():
             if tolerance.setting == self.setting:
                 axes.axvline(tolerance.qa_limit, c=GREY, ls=":", lw=1, label="QA limit")

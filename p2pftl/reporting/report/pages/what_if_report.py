@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from p2pftl.core.utils.atomic_write import write_atomically
-from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.stored_scan import COARSE_PIXEL_MM
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.figures.flips import FlipChart
 from p2pftl.reporting.report.headline_text import SHARE, format_estimate
@@ -55,11 +53,15 @@ def describe_data(result: WhatIfResult) -> str:
 
 
 def describe_worst_change(result: WhatIfResult) -> str:
-    """Return a sentence on the change that flips the most decisions."""
-    worst = max(result.outcomes, key=lambda outcome: outcome.flips[0])
-    if not worst.flips[0]:
-        return "No change that was tried flips a decision."
-    return f"The most decisions flip with {worst.change}: {format_estimate(worst.flips)}."
+    """Return a sentence on the prediction, and one on the stress test, with the most flips."""
+    ranked = sorted(result.outcomes, key=lambda outcome: outcome.flips[0])
+    worst = {outcome.kind: outcome for outcome in ranked}
+    return " ".join(
+        f"The {kind} with the most flips is {one.change}: {format_estimate(one.flips)}."
+        if one.flips[0]
+        else f"No {kind} shows a flipped decision."
+        for kind, one in sorted(worst.items())
+    )
 
 
 def tabulate_outcomes(result: WhatIfResult) -> Table:
@@ -68,11 +70,14 @@ def tabulate_outcomes(result: WhatIfResult) -> Table:
     def list_cells(rates: Rates) -> list[Cell | None]:
         return [make_cell(rate, SHARE) for rate in rates.values()]
 
-    rows = [["as stored", None, *list_cells(result.rates)]] if result.rates else []
+    rows = [["as stored", None, None, *list_cells(result.rates)]] if result.rates else []
     for one in result.outcomes:
-        change = Cell(one.change, style="bad" if one.flips[0] > result.max_flips else "")
-        rows.append([change, make_cell(one.flips, SHARE), *list_cells(one.rates)])
-    return Table(["change", ">flips, 95 % CI", *(f">{name}" for name in result.rates)], rows)
+        fails = one.flips[0] > result.max_flips and not one.is_stress_test
+        change = Cell(one.change, style="bad" if fails else "")
+        rows.append([change, one.kind, make_cell(one.flips, SHARE), *list_cells(one.rates)])
+    return Table(
+        ["change", "kind", ">flips, 95 % CI", *(f">{name}" for name in result.rates)], rows
+    )
 
 
 def tabulate_tolerances(result: WhatIfResult) -> Table:
@@ -84,7 +89,7 @@ def tabulate_tolerances(result: WhatIfResult) -> Table:
 def explain_tolerances(result: WhatIfResult) -> str:
     """Return the legend of the table of tolerances, with one sentence on each line."""
     lines = ["Stay within both the model's tolerance and the QA limit."]
-    if result.select("dose"):
+    if any(one.setting == "dose" for one in result.list_tolerances()):
         rise = f"{100 * result.qa_limits.sd_share:g} %"
         lines.append(f"Doses are shares of the present dose; the QA limit is {rise} more noise.")
     if not all(one.is_certain for one in result.list_tolerances()):
@@ -105,13 +110,6 @@ def list_limitations(result: WhatIfResult) -> Iterator[str]:
     for one in result.outcomes:
         if same := result.images - one.changed_images:
             yield f"{one.change} leaves {same:,} of {result.images:,} images as they are"
-    if result.select("kernel"):
-        yield "a change of kernel is approximate unless twin fit --pair has measured both kernels"
-    if result.select("dose"):
-        yield (
-            f"noise is measured in each slice; with pixels above {COARSE_PIXEL_MM:g} mm it follows"
-            f" the header, or else {AcquisitionSettings.mas:g} mAs"
-        )
     yield from result.notes
 
 
