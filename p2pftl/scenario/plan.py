@@ -229,7 +229,12 @@ class Plan(Federation):
             **timing,
             **self._describe_shares(),
             **describe_attacks(scenario),
-            **describe_robustness(scenario, self.topology, labels if has_common_classes else None),
+            **describe_robustness(
+                scenario,
+                self.topology,
+                labels if has_common_classes else None,
+                self.simulated_network,
+            ),
             **secure,
             **describe_privacy(self.privacy, self.catalogue.group),
             **describe_noisy_statistics_guarantee(self, self.layout),

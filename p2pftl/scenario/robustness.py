@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence, Set
 
 import networkx as nx
@@ -17,6 +18,7 @@ from p2pftl.policies.partners import NoPartners
 from p2pftl.policies.robust import RobustAggregator, count_attackers_tolerated_by
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.graph import CLOUD, Topology
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.client_sampling import count_sampled_twins
 
 CHECKED_ROUNDS = 16
@@ -46,15 +48,19 @@ def find_aggregator_conflicts(scenario: Scenario, topology: Topology) -> Iterato
 
 
 def describe_robustness(
-    scenario: Scenario, topology: Topology, labels: Labels | None = None
+    scenario: Scenario,
+    topology: Topology,
+    labels: Labels | None = None,
+    network: SimulatedNetwork | None = None,
 ) -> StoredPlanInfo:
     """Summarise how many attackers the scenario tolerates, with warnings about weak points.
 
-    The result has one entry, `robustness`, with the sentence lists `tolerates` and `warnings`. It
-    is empty if the scenario has neither attacks nor robust aggregators.
+    The result has one entry, `robustness`, with the sentence lists `tolerates`, `warnings` and
+    `stranded`. It is empty if the scenario has neither attacks nor robust aggregators.
 
     Args:
         labels: class counts of each twin, or None if they are unknown or the classes differ
+        network: has the scripted absences, or None if they are unknown
     """
     rule, cloud_rule = _get_rules(scenario)
     if not (rule or cloud_rule or scenario.attacks):
@@ -80,7 +86,10 @@ def describe_robustness(
         risks += _warn_of_skew(scenario, used, labels)
     risks += _warn_of_cloud(scenario, uploads)
     warnings = [*(f"{codes.NOT_ROBUST} {risk}" for risk in risks), *_warn_of_cut(scenario, rounds)]
-    return {"robustness": {"tolerates": tolerated, "warnings": warnings}}
+    stranded = (
+        [*_warn_of_stranded_twins(scenario, rule, rounds, network)] if rule and network else []
+    )
+    return {"robustness": {"tolerates": tolerated, "warnings": warnings, "stranded": stranded}}
 
 
 def _count_uploads(scenario: Scenario, topology: Topology) -> int:
@@ -165,6 +174,45 @@ def _warn_of_absences(rule: RobustAggregator, rounds: Sequence[Senders]) -> Iter
             f"{get_policy_name(rule)} needs {format_count(rule.needed, 'update')}, and merges"
             f" nothing in rounds with fewer: {join_names(sorted(names))}"
         )
+
+
+def _warn_of_stranded_twins(
+    scenario: Scenario, rule: RobustAggregator, rounds: Sequence[Senders], network: SimulatedNetwork
+) -> Iterator[str]:
+    """Yield a warning if returning twins have too few current neighbours for a robust rule."""
+    clocks = (
+        (network.list_absent_rounds(), scenario.rounds),
+        (network.list_absent_seconds(), math.inf),
+    )
+    names = {name for clock in clocks for name in _find_stranded_twins(*clock, rounds, rule.needed)}
+    if names and not (scenario.cloud or scenario.exchange):
+        yield (
+            f"{join_names(sorted(names))} may end behind the others: to catch up after an absence,"
+            f" {get_policy_name(rule)} needs {format_count(rule.needed, 'neighbour')} with the"
+            " current model. Use a denser graph, such as exponential"
+        )
+
+
+def _find_stranded_twins(
+    absences: Mapping[str, Sequence[tuple[float, float]]],
+    end: float,
+    rounds: Sequence[Senders],
+    needed: int,
+) -> set[str]:
+    """Return the twins that come back before `end`, but never have `needed` current senders."""
+    periods = [(name, *period) for name, own in absences.items() for period in own]
+    behind: set[str] = set()
+    for now in sorted({stop for _, _, stop in periods if stop < end}):
+        behind |= {name for name, _, stop in periods if stop == now}
+        absent = {name for name, start, stop in periods if start < now < stop}
+        # Each twin that catches up may complete the current neighbours of another.
+        while caught_up := {
+            name
+            for name in behind - absent
+            if any(len(senders[name] - behind - absent) >= needed for senders in rounds)
+        }:
+            behind -= caught_up
+    return behind
 
 
 def _warn_of_skew(scenario: Scenario, rule: RobustAggregator, labels: Labels) -> Iterator[str]:

@@ -90,6 +90,10 @@ class SimulatedNetwork:
             if name != CLOUD
         }
 
+    def list_absent_seconds(self) -> dict[str, list[tuple[float, float]]]:
+        """Return the intervals [start, stop) of virtual seconds in which each twin is offline."""
+        return {name: windows for name, windows in self._downtimes.items() if name != CLOUD}
+
     def get_round_slowdown(self, name: str, round: int) -> float:
         """Return the multiplier for a twin's computing time from incidents placed by round."""
         return self._by_round.get_compute_slowdown(name, round + 1)

@@ -212,6 +212,19 @@ def _check_missed_rounds(run: Evidence) -> Iterator[Finding]:
         yield Finding(codes.MISSED_ROUNDS, Level.SCRIPTED, text)
 
 
+def _describe_lagging_twins(run: Evidence) -> str:
+    """Name the twins that are present at the end, but have not made up for their missed rounds."""
+    state = run.state
+    hindered = state.missed_rounds.count_by_twin(state.rounds).keys() - state.influence.gone
+    lags = {twin: lag for twin, lag in state.lags.find_lags().items() if twin in hindered}
+    names = join_names(f"{twin} by about {lag:.0f}" for twin, lag in lags.items())
+    return names and (
+        f"the last models of some twins are behind the others: {names} of {state.rounds} rounds."
+        " To catch up, a twin needs partners that are still running, and a robust rule needs a"
+        " denser graph"
+    )
+
+
 def _describe_rejections(run: Evidence) -> str:
     counts = run.state.accepted_nobody
     twin, most = min(counts.items(), key=lambda item: (-item[1], item[0]))
@@ -330,6 +343,19 @@ CHECKS: list[Check] = [
     # Exchange
     Rule(codes.PARTICIPANT_LOST, Level.WARNING, _describe_lost_twins),
     _check_missed_rounds,
+    Rule(
+        codes.ENDS_BEHIND,
+        Level.WARNING,
+        lambda run: run.facts.robustness.get("stranded", ()),
+        when=lambda run: not run.state.has_stopped_training,
+    ),
+    Rule(
+        codes.ENDS_BEHIND,
+        Level.WARNING,
+        _describe_lagging_twins,
+        when=lambda run: run.state.has_stopped_training,
+        in_card=True,
+    ),
     Rule(
         codes.SEPARATE_TWINS,
         Level.WARNING,

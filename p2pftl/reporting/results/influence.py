@@ -71,6 +71,7 @@ class InfluenceTracker:
 
     Attributes:
         is_exact: False if the sources are only a lower bound
+        gone: the twins that were lost, or absent at the end
         site_counts: for each twin that has merged, its number of sources. A number is appended
             whenever it changes.
     """
@@ -86,7 +87,7 @@ class InfluenceTracker:
         # The sources of trees' means, by round and members.
         self._means: dict[tuple[int, int], int] = {}
         self._trained = 0
-        self._gone: set[str] = set()
+        self.gone: set[str] = set()
         is_observed = facts.live is None and self._exchange in (None, "tree")
         self.is_exact = is_observed or self._exchange == "records"
         self.site_counts: dict[str, list[int]] = {}
@@ -112,9 +113,9 @@ class InfluenceTracker:
                 if event.twin in self.site_counts:
                     self._count_sources(event.twin)
             case events.TwinLost():
-                self._gone.add(event.twin)
+                self.gone.add(event.twin)
             case events.TwinDone() if self._is_absent_at_end(event):
-                self._gone.add(event.twin)
+                self.gone.add(event.twin)
 
     # ------------------------------------------------------------------ results
 
@@ -146,7 +147,7 @@ class InfluenceTracker:
         if not self.knows_all_twins:
             return []
         honest = self._facts.twins.keys() - self._facts.attacks.keys()
-        groups = self._separation.find_groups(honest, self._gone)
+        groups = self._separation.find_groups(honest, self.gone)
         return groups if len(groups) > 1 else []
 
     def list_warnings(self) -> list[str]:

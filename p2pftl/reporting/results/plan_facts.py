@@ -67,7 +67,7 @@ class PlanInfo:
         duration: virtual seconds after which the run ends even if rounds are left
         unequal_shares: a note if push-sum cannot give all twins the same weight
         attacks: scripted attacker -> names of its attacks
-        robustness: the sentences `tolerates` and `warnings`
+        robustness: the sentences `tolerates`, `warnings` and `stranded`
         live: None if the run is simulated
     """
 

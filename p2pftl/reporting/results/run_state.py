@@ -17,6 +17,7 @@ from p2pftl.core.events import Event
 from p2pftl.core.metrics import Metric, MetricSet, count_scored_images
 from p2pftl.reporting.results.formatting import format_count, format_metric, format_scanner
 from p2pftl.reporting.results.influence import InfluenceTracker
+from p2pftl.reporting.results.lag import LagTracker
 from p2pftl.reporting.results.lda_provenance import RecordTracker
 from p2pftl.reporting.results.missed_rounds import (
     INTERRUPTIONS,
@@ -227,6 +228,7 @@ class RunState:
         self.privacy_spent: dict[str, events.PrivacySpent] = {}  # the last of each twin
         self.missed_rounds = MissedRounds()
         self.influence = InfluenceTracker(self.facts)
+        self.lags = LagTracker(self.facts)
         self.suspicion = SuspicionTracker()
         self.secure_sums = SecureSumCounts()
         self.records = RecordTracker()
@@ -242,6 +244,7 @@ class RunState:
             self.now = event.t
         self.missed_rounds.apply_event(event)
         self.influence.apply_event(event)
+        self.lags.apply_event(event)
         handler = _STATE_EVENT_HANDLERS.get(type(event))
         if handler is not None:
             handler(self, event)
@@ -340,6 +343,11 @@ class RunState:
         if self.rounds_in_time is not None:
             return self.rounds_in_time
         return int(self._round_progress * self.rounds + 1e-9)
+
+    @property
+    def has_stopped_training(self) -> bool:
+        """Whether no twin has a round left. This holds before the status is known."""
+        return all(row.done or row.lost for row in self.rows.values())
 
     @property
     def ran_to_end(self) -> bool:
@@ -507,6 +515,7 @@ class RunState:
         self.metrics = MetricSet.from_list(event.metrics)
         facts = self.facts = PlanInfo.from_mapping(event.facts)
         self.influence = InfluenceTracker(facts)
+        self.lags = LagTracker(facts)
         for name, twin in facts.twins.items():
             self.get_participant(name).scanner = format_scanner(twin.scanner)
         if (live := facts.live) is not None:
