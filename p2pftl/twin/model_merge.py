@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -157,10 +156,7 @@ class ModelMerge:
         twin = self._twin
         now = self._now
         current = twin.get_round()
-        reply = current.cloud_reply
-        if (reply is None or reply.header.is_call) and current.cloud_deadline > -math.inf:
-            twin.emit(events.CloudMissed(t=now, twin=twin.name, round=current.number))
-        current.number = find_merge_round(current.number, reply, twin.settings)
+        current.number = find_merge_round(current.number, current.cloud_reply, twin.settings)
         if twin.settings.knowledge:
             twin.recent_teachers = self.updates
         ages = ((self._weights.get(one.sender, 0.0), one.staleness) for one in self.updates)

@@ -173,7 +173,11 @@ class ProtocolSettings:
         if self.secure_aggregation:
             return dict.fromkeys(("update", *TREE_SUM_KINDS), RawCodec())
         if self.exchange:
-            return self.exchange.list_codecs(self.codec)
+            cloud_kinds = ("upload", "answer") if self.cloud else ()
+            return {
+                **dict.fromkeys(cloud_kinds, self.codec),
+                **self.exchange.list_codecs(self.codec),
+            }
         return dict.fromkeys(("update", "upload", "answer"), self.codec)
 
     def message_constraints(self, me: str, layout: ParameterLayout) -> MessageConstraints:

@@ -573,6 +573,9 @@ class Twin:
         """Let the exchange merge, unless the twin's role or the cloud decides its next model."""
         current = self.get_round()
         self._join_missed_round()
+        reply = current.cloud_reply
+        if (reply is None or reply.header.is_call) and current.cloud_deadline > -math.inf:
+            self.emit(events.CloudMissed(t=t, twin=self.name, round=current.number))
         if self.exchange.relays or (current.role.merges and not current.takes_cloud_model):
             self.exchange.aggregate(t)
         else:
