@@ -138,7 +138,7 @@ def _find_messages_without_edge(outcome: Outcome, scenario: FaultScenario) -> It
 def _find_wrong_sizes(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
     """Find rounds whose size is not that of their messages."""
     settings = scenario.toy.settings
-    if settings.exchange or settings.secure_aggregation:  # it also answers between two rounds
+    if scenario.has_tree or settings.secure_aggregation:  # it also answers between two rounds
         return
     sent: dict[str, int] = defaultdict(int)
     for event in outcome.events:
@@ -177,7 +177,7 @@ def _find_unreached_rounds(outcome: Outcome, scenario: FaultScenario) -> Iterato
 def _find_split_trees(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
     """Find twins that end with different models although nothing has kept them from one tree."""
     toy, link = scenario.toy, scenario.toy.simulated_network.default_link
-    if not toy.settings.exchange or scenario.deaths or toy.simulated_network.incidents or link.loss:
+    if not scenario.has_tree or scenario.deaths or toy.simulated_network.incidents or link.loss:
         return
     slowest = max(event.until - event.t for event in outcome.of(events.TrainingStarted))
     transits = [event.arrives - event.t for event in outcome.of(events.MessageSent)]
@@ -198,7 +198,7 @@ def _find_incomplete_sums(outcome: Outcome, scenario: FaultScenario) -> Iterator
 def _find_stalled_sweeps(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
     """Find a twin that was on, and waited until the limit that only an attacker should reach."""
     toy = scenario.toy
-    if not toy.settings.exchange:
+    if not scenario.has_tree:
         return
     deadline = toy.settings.pace.closing_time(0.0, all_received=False)
     if toy.settings.secure_aggregation and toy.simulated_network.default_link.jitter > deadline:

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from examples.own_exchange import RelaySum
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.algorithms.drift_correction import DriftCorrection
@@ -56,6 +57,10 @@ FIRST_WAITING_SEED = 2_000_000
 """From this seed on, a sum of batches waits for its members, and every fault ends."""
 ONE_WAY_SEEDS = range(700_000, 800_000)
 """The seeds whose graph is static and has one-way edges."""
+CUSTOM_EXCHANGE_SEEDS = range(800_000, 900_000)
+"""The seeds with an exchange that knows nothing of absence."""
+LOSSY_HYBRID_SEEDS = range(900_000, 1_000_000)
+"""The seeds with gossip and a cloud, on links that lose messages for good."""
 
 
 @dataclass(frozen=True)
@@ -94,6 +99,11 @@ class FaultScenario:
         if self.toy.settings.pace.catch_up:
             return False  # so does one that skips rounds
         return self.conserves_mass and self.toy.rate == 0 and self.toy.settings.codec == Dense()
+
+    @property
+    def has_tree(self) -> bool:
+        """Whether the twins add up their values along a spanning tree."""
+        return isinstance(self.toy.settings.exchange, SpanningTree | BatchSums)
 
     def describe(self) -> str:
         """Return the scenario as text, one fact per line."""
@@ -159,7 +169,12 @@ def draw_scenario(seed: int) -> FaultScenario:
     )
     deaths = int(generator.integers(1, 7)) if generator.random() < 0.4 else 0
     unrevivable = _choose_some(generator, toy.names, 0.1) if deaths else ()
-    toy = _draw_exact(make_generator(seed, "exact"), toy)
+    if seed in CUSTOM_EXCHANGE_SEEDS:
+        toy = _draw_custom_exchange(generator, toy)
+    elif seed in LOSSY_HYBRID_SEEDS:
+        toy = _draw_lossy_hybrid(generator, toy)
+    else:
+        toy = _draw_exact(make_generator(seed, "exact"), toy)
     if seed >= FIRST_SECURE_SEED:
         toy = _draw_secure(make_generator(seed, "secure"), toy)
     stops = make_generator(seed, "stop").random() < 0.15
@@ -176,6 +191,28 @@ def draw_scenario(seed: int) -> FaultScenario:
         frozenset(unrevivable),
         StopSection("loss", 1, 0.5) if stops else None,
     )
+
+
+def _draw_custom_exchange(generator: np.random.Generator, toy: Toy) -> Toy:
+    """Give a run the example of an exchange, and absences by round besides its other faults."""
+    absent = {name: [(1, 3)] for name in _choose_some(generator, toy.settings.everyone, 0.2)}
+    settings = replace(
+        toy.settings, exchange=RelaySum(), aggregator=WeightedMean(), absent_rounds=absent
+    )
+    return replace(toy, settings=settings)
+
+
+def _draw_lossy_hybrid(generator: np.random.Generator, toy: Toy) -> Toy:
+    settings = replace(
+        toy.settings,
+        cloud=toy.settings.cloud or CloudSettings(int(generator.integers(1, 4)), 4.0, 2.0),
+        aggregator=WeightedMean(),
+        partners=AllNeighbours(),
+        pace=Synchronous(float(generator.uniform(0.05, 8))),
+    )
+    link = replace(toy.simulated_network.default_link, loss=0.3, timeout=0.0)
+    network = replace(toy.simulated_network, default_link=link)
+    return replace(toy, settings=settings, simulated_network=network)
 
 
 def _draw_exact(generator: np.random.Generator, toy: Toy) -> Toy:

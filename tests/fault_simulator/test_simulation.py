@@ -20,7 +20,13 @@ from p2pftl.twin.interfaces import SharedModel
 from p2pftl.twin.secure_aggregation.contributor import Contributor
 from p2pftl.twin.transport.mailbox import Mailbox, SeenMessages
 from tests.fault_simulator.__main__ import explain_seed
-from tests.fault_simulator.scenario import FIRST_SECURE_SEED, FIRST_WAITING_SEED, ONE_WAY_SEEDS
+from tests.fault_simulator.scenario import (
+    CUSTOM_EXCHANGE_SEEDS,
+    FIRST_SECURE_SEED,
+    FIRST_WAITING_SEED,
+    LOSSY_HYBRID_SEEDS,
+    ONE_WAY_SEEDS,
+)
 from tests.fault_simulator.simulate import check_seed
 
 FOUND = {
@@ -53,8 +59,15 @@ def test_protocol_invariants_hold_in_many_random_fault_scenarios(first: int) -> 
 
 
 @pytest.mark.parametrize("count", [3, pytest.param(500, marks=pytest.mark.nightly)])
-def test_protocol_invariants_hold_on_one_way_graphs_under_random_faults(count: int) -> None:
-    assert not [failure for seed in ONE_WAY_SEEDS[:count] if (failure := check_seed(seed))]
+@pytest.mark.parametrize(
+    "seeds",
+    [ONE_WAY_SEEDS, CUSTOM_EXCHANGE_SEEDS, LOSSY_HYBRID_SEEDS],
+    ids=["one-way graph", "custom exchange", "lossy hybrid"],
+)
+def test_protocol_invariants_hold_in_each_family_under_random_faults(
+    seeds: range, count: int
+) -> None:
+    assert not [failure for seed in seeds[:count] if (failure := check_seed(seed))]
 
 
 @pytest.mark.parametrize("offset", [14, 29, 33, 37])

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from examples.own_exchange import RelaySum
 from p2pftl.core import events
 from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.cloud.robust import RobustCloud
@@ -40,6 +41,7 @@ GRAPHS = {
     "one-way ring": build_one_way_topology(5, [(0, 1), (1, 2), (2, 3), (3, 4), (4, 0)]),
     "source and sink": build_one_way_topology(5, [(0, 1), (1, 2), (2, 1), (2, 3), (3, 1), (3, 4)]),
 }
+LOSSY = Link(loss=0.3, timeout=0)
 NAMES = GRAPHS["ring"].names
 SERVER: dict[str, Any] = {"cloud": CloudSettings(1, 20.0, 10.0), "partners": NoPartners()}
 AVERAGES: dict[str, dict[str, Any]] = {
@@ -56,6 +58,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "random partners": {"partners": RandomNeighbours(1)},
     "krum": {"aggregator": Krum(0)},
     "krum server": SERVER,
+    "custom exchange": {"exchange": RelaySum()},
 }
 
 
@@ -78,16 +81,23 @@ def check_against_tracer(run: Toy) -> InfluenceTracker:
     """Simulate a run, and check what it says and what a single node would say."""
     with TemporaryDirectory() as folder:
         outcome = simulate(run, Path(folder))
+    is_custom = isinstance(run.settings.exchange, RelaySum)
+    exchange = "RelaySum" if is_custom else "tree"
     facts = {
-        "policies": {"exchange": "tree"} if run.settings.exchange else {},
+        "policies": {"exchange": exchange} if run.settings.exchange else {},
         "secure_aggregation": run.settings.secure_aggregation and {"k": 2},
         "incidents": run.simulated_network.timeline(),
         "round_incidents": run.simulated_network.describe_round_incidents(),
     }
     tracker = track(outcome.events, **facts)
-    assert tracker.is_exact
+    assert tracker.is_exact != is_custom
     holds = (read_trace(outcome) != 0) & ~np.eye(len(NAMES), dtype=bool)
     names = np.array(NAMES)
+    if is_custom:  # the run claims only a lower bound
+        for name, row in zip(NAMES, holds, strict=True):
+            assert {*tracker.list_sources(name)} - {name} <= {*names[row].tolist()}, name
+        assert not tracker.list_warnings()
+        return tracker
     for name, row in zip(NAMES, holds, strict=True):
         assert {*tracker.list_sources(name)} - {name} == {*names[row].tolist()}, name
         node = track((one for one in outcome.events if one.twin == name), live={}, **facts)
@@ -127,7 +137,7 @@ def draw_run(draw: st.DrawFn) -> dict[str, Any]:
         "incidents": [draw(draw_incident(name)) for name in affected],
         "speeds": {draw(st.sampled_from(NAMES)): draw(st.sampled_from([1.0, 0.5, 0.09]))},
         "link": draw(
-            st.sampled_from([Link(), Link(jitter=0.7, loss=0.3, duplication=0.2, timeout=1)])
+            st.sampled_from([Link(), Link(jitter=0.7, loss=0.3, duplication=0.2, timeout=1), LOSSY])
         ),
         "duration": draw(st.sampled_from([None, None, 2.2])),
     }
@@ -144,6 +154,14 @@ def test_reported_sources_agree_with_tracer_in_random_runs(examples: int) -> Non
         check_against_tracer(make_run(**keys))
 
     check()
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("method", ["hybrid", "custom exchange"])
+def test_reported_sources_agree_with_tracer_on_lossy_links(method: str, seed: int) -> None:
+    outage = Outage("ct-02", 2, 4, unit="rounds")
+    tracker = check_against_tracer(make_run(method, link=LOSSY, seed=seed, incidents=[outage]))
+    assert any(len(tracker.list_sources(name)) > 1 for name in NAMES)
 
 
 @pytest.mark.parametrize("method", AVERAGES)
