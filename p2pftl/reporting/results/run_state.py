@@ -695,6 +695,7 @@ class RunState:
         row = self.get_participant(event.twin)
         self.first_round = min(self.first_round, event.round)
         row.round = max(row.round, self.round_number(event.round))
+        self.has_merged |= event.heard > 0  # a custom exchange may report no weights
         self.fleet.save_totals(event.twin, event.round + 1)
         self._update_progress(row)
 
