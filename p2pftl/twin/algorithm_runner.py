@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from p2pftl.core.params import Vector
 from p2pftl.learning.interfaces import AlgorithmState, CurrentData, LocalTrainingResult, Task
-from p2pftl.twin.absence import Role
+from p2pftl.twin.absence import Attendance, Role
 from p2pftl.twin.checkpoint import ModelDelta
 from p2pftl.twin.messaging import RoundState
 from p2pftl.twin.settings import ProtocolSettings
@@ -26,6 +26,7 @@ class AlgorithmHost(Protocol):
     task: Task
     settings: ProtocolSettings
     completed: int
+    attendance: Attendance
 
     @property
     def vector(self) -> Vector: ...
