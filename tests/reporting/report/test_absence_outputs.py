@@ -42,7 +42,7 @@ def test_live_state_is_absent_while_the_others_train(run: CliResult) -> None:
 
 
 def test_progress_lines_name_the_absent_twin_and_its_return(run: CliResult) -> None:
-    assert re.search(r"round \d/8: .*ct-04 now absent(?s:.*)ct-04 is back", run.out)
+    assert re.search(r"round \d/8: .*ct-04 absent(?s:.*)ct-04 is back", run.out)
 
 
 def test_replay_has_one_period_offline(run: CliResult) -> None:

@@ -261,7 +261,7 @@ def describe_run_progress(run_state: RunState, *, with_score: bool = True) -> st
     if run_state.suspicion.suspects:
         words.append(f"{abbreviate_names(run_state.suspicion.suspects)} suspected")
     if absent := {name for name, row in run_state.rows.items() if row.state in ("absent", "down")}:
-        words.append(f"{abbreviate_names(absent)} now absent")
+        words.append(f"{abbreviate_names(absent)} absent")
     if run_state.fleet.images_arrived:
         words.append(f"{run_state.fleet.images_arrived:,} new images")
     words += _count_abnormal_scanners(run_state)
