@@ -25,6 +25,7 @@ from p2pftl.data.near_copies import compute_signature
 from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.npz import Npz
+from p2pftl.data.sources.whole_study import list_whole_study
 
 COPY_EVERY = 20
 
@@ -73,7 +74,7 @@ def main() -> None:
         write_data = write_archive if given.npz else write_images
         source = write_data(Path(folder), given.images, given.side)
         started = sum(os.times()[:4])
-        catalogue = source.list_samples({}, 0)
+        catalogue = list_whole_study(source, {}, 0)
         total = sum(os.times()[:4]) - started
         signatures = []
         signing = 0.0

@@ -1,4 +1,4 @@
-"""Unify the spellings of class names across sites, and number the classes."""
+"""Unify the spellings of class names across sites."""
 
 from __future__ import annotations
 
@@ -10,11 +10,9 @@ from difflib import SequenceMatcher
 from itertools import combinations
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError
 from p2pftl.data.cells import (
     normalize_category,
 )
-from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import DataWarning, SkipReason, summarize_skip_reasons
 from p2pftl.data.grouping import collect_values
 
@@ -65,50 +63,6 @@ def simplify_spelling(name: str) -> str:
     return re.sub(
         r"(?<![\divx]) | (?![\divx])", "", " ".join(_split_words(normalize_category(name)))
     )
-
-
-def encode_class_labels(
-    names: Sequence[str],
-    order: Sequence[str] | None,
-    root: str,
-    at_site: bool = False,
-) -> tuple[tuple[str, ...], list[int]]:
-    """Return the class names and the class number of each image.
-
-    Args:
-        order: class names in label order, including all `names`. None for natural order
-        root: description of the data set, for error messages
-        at_site: whether these are the images of one site only, which may all have one class
-
-    Raises:
-        DataError: E302 for fewer than two classes
-    """
-    classes = tuple(order) if order else tuple(sorted(set(names), key=natural_sort_key))
-    if len(classes) < 2 or (len(set(names)) < 2 and not at_site):
-        raise DataError(
-            codes.TOO_FEW_CLASSES,
-            f"the data have {len(set(names))} class(es) with images; at least 2 are needed",
-            where=root,
-            fix="add a class",
-        )
-    number = {name: i for i, name in enumerate(classes)}
-    return classes, [number[name] for name in names]
-
-
-def check_for_renamed_classes(missing: Sequence[str], unused: Sequence[str], where: str) -> None:
-    """Reject a site's labels if a declared class seems to appear under another name.
-
-    Raises:
-        DataError: E333 if a declared class is `missing` while a label of the site is `unused`
-    """
-    if missing and unused:
-        raise DataError(
-            codes.INVALID_LABEL,
-            f"the site's data have the undeclared label {unused[0]}, but lack the declared class"
-            f" {missing[0]}",
-            where=where,
-            fix=f"rename the label as in the scenario, or add {missing[0]} if they are different",
-        )
 
 
 def _split_words(name: str) -> list[str]:

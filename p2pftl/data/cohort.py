@@ -131,15 +131,17 @@ class Catalogue:
         group: meaning of `Sample.patient`: a patient or, if patients are unknown, a block of
             neighbouring images, or a single image with its copies
         identities: identity of each sample. Required only in the catalogue of a live site.
-        copy_groups: a key for each sample that its near copies share, or empty. A simulation needs
-            it only for copies in different given parts, as the others share `Sample.patient`.
+        copy_groups: a key for each sample that its near copies in the same given part share, or
+            empty. A simulation makes it the sample's patient.
+        fold_groups: the same across the given parts, which folds replace
         input_facts: properties of the files that `predict` needs, stored under `input` in the model
             card
         is_colour: whether the images are to be read as RGB, see `DataSource.colour`
         has_background: whether label 0 only marks the images without a box, and is no class
         objection: the reason for which differential privacy refuses this cohort, found by
             comparing its patients, or None. It has no effect on the samples.
-        fault_list: the file that names the files that were left out, or None. Only the terminal
+        faults: a CSV table that names the files that were left out, or empty
+        fault_list: the file to which a simulation has saved `faults`, or None. Only the terminal
             shows this path.
 
     Raises:
@@ -157,8 +159,10 @@ class Catalogue:
     group: Group = "patient"
     identities: tuple[SampleIdentity, ...] = field(default=(), repr=False, compare=False)
     copy_groups: tuple[str, ...] = field(default=(), repr=False, compare=False, kw_only=True)
+    fold_groups: tuple[str, ...] = field(default=(), repr=False, compare=False, kw_only=True)
     input_facts: Mapping[str, object] = field(default_factory=dict)
     is_colour: bool = False
+    faults: bytes = field(default=b"", repr=False, compare=False, kw_only=True)
     fault_list: Path | None = field(default=None, repr=False, compare=False, kw_only=True)
     has_background: bool = field(default=False, kw_only=True)
     objection: DataError | None = field(default=None, repr=False, compare=False, kw_only=True)
@@ -185,6 +189,7 @@ class Catalogue:
             samples=tuple(compress(self.samples, is_kept)),
             identities=tuple(compress(self.identities, is_kept)),
             copy_groups=tuple(compress(self.copy_groups, is_kept)),
+            fold_groups=tuple(compress(self.fold_groups, is_kept)),
         )
 
     def map_identities(self) -> dict[Sample, SampleIdentity]:
@@ -401,7 +406,6 @@ class DataSource(Component, ABC):
             the planner sets it to True when the catalogue has `is_colour`.
         has_ct_window: True if the source keeps CT numbers and has a field `window`, which
             `model.windows` then sets
-        at_site: True if the data belong to a single live site, see `SiteSource`
 
     Examples:
         >>> from dataclasses import dataclass
@@ -428,7 +432,6 @@ class DataSource(Component, ABC):
     is_grey: ClassVar[bool] = False
     colour: bool | None = False
     has_ct_window: ClassVar[bool] = False
-    at_site: bool = False
 
     @property
     @abstractmethod
@@ -528,10 +531,9 @@ class DataSource(Component, ABC):
 class SiteSource(DataSource):
     """A data source that one site can use alone, without the data of the others.
 
-    If `at_site` is set, the catalogue includes `identities`.
+    Its catalogue includes `identities`.
 
     Attributes:
-        at_site: whether the files belong to a single site, which may lack some classes
         independent_patients: whether each patient is cleaned alone, as differential privacy
             requires. See `data.sources.by_patient`.
         refuses_undeclared_classes: whether an undeclared class is an error even with `broken: skip`
@@ -543,7 +545,6 @@ class SiteSource(DataSource):
         classes_key: key of the scenario that declares the classes
     """
 
-    at_site: bool = field(default=False, kw_only=True, repr=False, metadata={"key": False})
     independent_patients: bool = field(
         default=False, kw_only=True, repr=False, metadata={"key": False}
     )

@@ -94,20 +94,20 @@ class Columns:
     covariates: Mapping[str, Covariate] = field(default_factory=dict, hash=False)
     subgroups: tuple[str, ...] = ()
 
-    def check_table(self, table: Table, *, at_site: bool) -> Iterator[DataWarning]:
+    def check_table(self, table: Table) -> Iterator[DataWarning]:
         """Check a table's extra columns, and yield warnings on missing or clipped values.
 
-        At a live site, a missing subgroup column is only a warning.
+        A missing subgroup column is only a warning, because other sites may have it.
 
         Raises:
-            DataError: E334 for a missing column
+            DataError: E334 for the missing column of a covariate
         """
         for name in (*self.covariates, *self.subgroups):
             if name.lower() in table.columns:
                 continue
             key = "model.covariates" if name in self.covariates else "evaluate.subgroups"
             problem = f"the table has no column {name}, which {key} requires"
-            if name in self.covariates or not at_site:
+            if name in self.covariates:
                 fix = "add the column, and leave a cell empty where the value is unknown"
                 raise DataError(codes.INVALID_MANIFEST, problem, where=f"{table.name}:1", fix=fix)
             yield DataWarning(codes.INVALID_MANIFEST, problem)

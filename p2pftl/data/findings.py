@@ -213,12 +213,6 @@ class WarningCollector:
             list_file = self.save_fault_list(format_fault_list(self.faults))
         raise summarize_faults(self.faults, list_file)
 
-    def save_skipped_files(self) -> Path | None:
-        """Save the list of the files that were left out, and return its path if there is one."""
-        if not (self.skipped and self.save_fault_list):
-            return None
-        return self.save_fault_list(format_fault_list(self.skipped))
-
     def add_counted_warning(
         self, code: str, problem: str, count: int, total: int, unit: str
     ) -> None:

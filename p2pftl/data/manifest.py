@@ -110,7 +110,6 @@ def read_manifest(
     targets: Sequence[str] = (),
     *,
     allow_ids: bool = False,
-    at_site: bool = False,
     further: Columns = NO_COLUMNS,
     notes: WarningCollector | None = None,
 ) -> Manifest:
@@ -122,7 +121,6 @@ def read_manifest(
         root: folder to which the column `file` is relative, None for the folder of the table
         targets: numeric columns to read instead of `label`
         allow_ids: whether one of ID_COLUMNS can replace `file`
-        at_site: whether the table belongs to a single site, where some targets may have no value
         notes: records the faulty lines, which are then left out. By default they are an error.
 
     Raises:
@@ -135,7 +133,6 @@ def read_manifest(
         root,
         targets,
         allow_ids=allow_ids,
-        at_site=at_site,
         further=further,
         notes=notes,
     )
@@ -147,7 +144,6 @@ def parse_manifest(
     targets: Sequence[str],
     *,
     allow_ids: bool,
-    at_site: bool,
     further: Columns = NO_COLUMNS,
     has_labels: bool = True,
     notes: WarningCollector | None = None,
@@ -172,7 +168,7 @@ def parse_manifest(
     table.refuse_synonyms(standards)
     table.require_columns(required, header)
     warnings = [*table.findings]
-    warnings += further.check_table(table, at_site=at_site)
+    warnings += further.check_table(table)
     rows: list[ManifestRow] = []
     # Find the optional columns for bags and for the issuer of a PatientID.
     others = () if id_field else {*table.columns} - {*columns}
@@ -213,9 +209,7 @@ def parse_manifest(
         collector.raise_collected_errors()
     if table.lines and not rows:
         raise collector.make_no_usable_data_error("line", manifest)
-    # A single site may leave some target columns empty, but not all of them.
-    has_values = any(value is not None for row in rows for value in row.targets)
-    _check_rows(rows, () if at_site and has_values else targets, manifest, header)
+    _check_rows(rows, targets, manifest, header)
     left_out = frozenset(files - {row.file for row in rows})
     return Manifest(tuple(rows), tuple(warnings), id_field, bag_column, left_out)
 
@@ -249,7 +243,7 @@ def _find_files_of_ragged_lines(table: Table, folder: Path) -> set[Path]:
 def _check_rows(
     rows: Sequence[ManifestRow], targets: Sequence[str], manifest: str, header: str
 ) -> None:
-    """Reject an empty table or an empty target column."""
+    """Reject an empty table or one without any value of a target."""
     if not rows:
         raise DataError(
             codes.INVALID_MANIFEST,
@@ -257,14 +251,13 @@ def _check_rows(
             where=manifest,
             fix=f"add lines below {header}",
         )
-    for place, name in enumerate(targets):
-        if all(row.targets[place] is None for row in rows):
-            raise DataError(
-                codes.INVALID_LABEL,
-                f"column {name} has no value in any line of the manifest",
-                where=manifest,
-                fix="fill the column, or remove it from the targets",
-            )
+    if targets and all(value is None for row in rows for value in row.targets):
+        raise DataError(
+            codes.INVALID_LABEL,
+            f"column {targets[0]} has no value in any line of the manifest",
+            where=manifest,
+            fix="fill the column, or remove it from the targets",
+        )
 
 
 def _object_to_nested_lines(lines: Sequence[ManifestRow], notes: WarningCollector) -> None:

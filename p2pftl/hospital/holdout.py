@@ -94,8 +94,11 @@ def list_site_samples(source: DataSource, seed: int) -> Catalogue:
         DataError: E333 for a class that is not declared, and the errors of the source
     """
     declared = get_declared_classes(source)
-    source = replace(_require_site_source(source), at_site=True)
-    catalogue = source.list_samples({}, seed)
+    source = _require_site_source(source)
+    # The names of the faulty files would outlive the withdrawal of their patients.
+    catalogue = replace(source.list_samples({}, seed), faults=b"")
+    if not source.independent_patients:
+        catalogue = _drop_test_copies(catalogue)
     if catalogue.classes != declared:
         problem = "the data source's classes differ from its declared classes in name or order"
         fix = f"expected: {', '.join(declared)}"
@@ -256,6 +259,19 @@ def find_recorded_parts(images: Iterable[bytes], key: bytes, record: Mapping[str
     """Return the parts in which a site has used images with these fingerprints."""
     marks = (_sign(key, b"image", image) for image in images)
     return {record[mark] for mark in marks if mark in record}
+
+
+def _drop_test_copies(catalogue: Catalogue) -> Catalogue:
+    """Drop the test images that are also in train or val, as the record has one part for each."""
+    identities = catalogue.map_identities().items()
+    trained = {own.images for sample, own in identities if sample.split != "test"}
+    copies = {one for one, own in identities if one.split == "test" and own.images in trained}
+    if not copies:
+        return catalogue
+    problem = "left out: test images that are also in train or val"
+    note = DataWarning(codes.DUPLICATE_IMAGE, problem, len(copies), len(identities), "images")
+    kept = catalogue.select_samples([sample not in copies for sample in catalogue.samples])
+    return replace(kept, notes=(str(note), *kept.notes))
 
 
 def _draw(key: bytes, name: bytes) -> float:

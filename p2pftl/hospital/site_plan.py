@@ -157,11 +157,10 @@ def load_site_scenario(
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=f"task.{key}", fix=fix)
     source = replace(  # type: ignore[type-var]
         scenario.data.source,
-        at_site=True,
         independent_patients=scenario.privacy is not None,
         cache_folder=cache,
     )
-    return replace(scenario, data=replace(scenario.data, source=source))
+    return replace(scenario, data=replace(scenario.data, source=source), runs_at_live_site=True)
 
 
 def build_site_federation(

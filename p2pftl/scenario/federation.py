@@ -557,10 +557,11 @@ def build_federation(scenario: Scenario) -> Federation:
         shards, rescan_notes = rescan_shards(scenario, shards, tested_site)
         rescan_notes += check_incident_rescans(scenario, scripted, shards)
     left_out_shards = {site: shards.pop(site) for site in data.left_out_sites}
-    if scenario.evaluate.subgroups and not catalogue.samples[0].subgroups:
-        problem = "subgroups are columns of a label table, but the data have no table"
-        fix = "add data.manifest"
-        raise DataError(codes.INVALID_MANIFEST, problem, where="evaluate.subgroups", fix=fix)
+    for k, name in enumerate(scenario.evaluate.subgroups):
+        if not any(one.subgroups and one.subgroups[k] for one in catalogue.samples):
+            problem = f"the data have no table with values in a column {name}"
+            fix = "add the column to the table that data.manifest names"
+            raise DataError(codes.INVALID_MANIFEST, problem, where="evaluate.subgroups", fix=fix)
     if scenario.stop and not any(shard.validation for shard in shards.values()):
         raise DataError(
             codes.TOO_FEW_PATIENTS,
@@ -633,9 +634,10 @@ def profile_twins(federation: Federation, *, with_pixels: bool = True) -> dict[s
     source = federation.scenario.data.source
     catalogue = federation.catalogue
     profiles = {}
+    is_live = federation.scenario.runs_at_live_site
     is_simulated = catalogue.synthetic and catalogue.unit == "HU"
     for name, shard in [*federation.acquired_shards.items()][:PROFILED_TWINS]:
-        samples = catalogue.samples if source.at_site else (*shard.train, *shard.validation)
+        samples = catalogue.samples if is_live else (*shard.train, *shard.validation)
         classes = catalogue.classes_by_twin.get(name, catalogue.classes)
         own = replace(catalogue, samples=samples, classes=classes)
         if samples:

@@ -276,8 +276,9 @@ class ParticipantFactory:
     def _read_released_test(self, name: str, cohorts: Mapping[str, Cohort]) -> Cohort:
         """Return a twin's own test images, with the patients that the ledger charges."""
         shard = self.shards[name]
-        samples = shard.test if self.source.at_site else shard.own_test
-        cohort = cohorts["test"] if self.source.at_site else self.read_samples(name, samples)
+        is_live = self.scenario.runs_at_live_site
+        samples = shard.test if is_live else shard.own_test
+        cohort = cohorts["test"] if is_live else self.read_samples(name, samples)
         identities = tuple(self.identities[one] for one in samples) if self.identities else ()
         # A simulated ledger knows patients by number, so these follow the training patients.
         patients = len(shard.train) + number_patients(samples)

@@ -198,6 +198,7 @@ class Scenario:
             reason) pairs; not a key of the file
         head_presets: the values that `switch_method` chose for training a head, by dotted key; not
             a key of the file
+        runs_at_live_site: whether the scenario runs at a live site, without a common test set
         seed_chosen: whether the seed was chosen because the file gives none; not a key of the file
         files: Python files with classes that the scenario or a variant uses; not a key of the file
     """
@@ -283,6 +284,7 @@ class Scenario:
     head_presets: Mapping[str, object] = field(
         default_factory=dict, compare=False, metadata={"key": False}
     )
+    runs_at_live_site: bool = field(default=False, repr=False, metadata={"key": False})
     seed_chosen: bool = field(default=False, compare=False, metadata={"key": False})
     files: frozenset[PolicyFile] = field(
         default=frozenset(), compare=False, metadata={"key": False}
@@ -488,11 +490,6 @@ class Scenario:
         has_statistics = self.knowledge is not None and self.knowledge.has_closed_form_head
         is_averaged = self.exchange is not None and not self.sends_statistics_once
         return has_statistics and is_averaged and self.uses_gossip
-
-    @property
-    def runs_at_live_site(self) -> bool:
-        """Whether the scenario runs at a live site, where twins have no common test set."""
-        return self.data.source.at_site
 
     @property
     def all_metrics(self) -> MetricSet:

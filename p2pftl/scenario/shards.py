@@ -14,6 +14,7 @@ from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.holdout.stated_places import separate_by_stated_place
 from p2pftl.data.sources.domains import make_twin_shards, read_patients_alone
 from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
+from p2pftl.data.sources.whole_study import list_whole_study
 from p2pftl.scenario.schema import Scenario
 
 
@@ -24,7 +25,7 @@ def list_scenario_samples(
     source = scenario.data.source
     if scenario.treats_patients_alone:
         source = read_patients_alone(source)
-    catalogue = source.list_samples(scanners, scenario.data_seed)
+    catalogue = list_whole_study(source, scanners, scenario.data_seed)
     if not scenario.treats_patients_alone:  # otherwise no patients were merged
         unit = "volumes" if source.has_volumes else "images"
         catalogue = separate_by_stated_place(catalogue, scenario.data.split, unit)

@@ -12,6 +12,7 @@ from scipy import fft, ndimage
 from p2pftl.core.intervals import Floats
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.whole_study import list_whole_study
 from studies.tables import Row, read_manifest, write_table
 
 SHARP_KERNELS = ("BONE", "LUNG", "D", "B45f", "B50f", "B70f")
@@ -63,7 +64,7 @@ def write_folds(
 
 def write_slices(data: Path, out: Path) -> Path:
     """Write slices of which half the patients are tested on a new scanner; return the partition."""
-    catalogue = Images(str(data / "sars_cov2_ct"), block=8).list_samples({}, 0)
+    catalogue = list_whole_study(Images(str(data / "sars_cov2_ct"), block=8), {}, 0)
     rows = [
         {"file": f"{k:04}.png", "label": catalogue.classes[one.label], "patient": one.patient}
         for k, one in enumerate(catalogue.samples)

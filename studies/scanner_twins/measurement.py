@@ -13,6 +13,7 @@ import numpy as np
 
 from p2pftl.core.intervals import average_models
 from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.whole_study import list_whole_study
 from p2pftl.experiments.comparison.analysis.folds import join_folds
 from p2pftl.experiments.comparison.analysis.run_results import (
     SITE_AUROC,
@@ -120,7 +121,7 @@ def write_block_table(scenario: Path, table: Path) -> None:
     """Write a table in which each block of a scenario's slices stands for one patient."""
     source = load_scenario(scenario).data.source
     assert isinstance(source, Images)
-    catalogue = source.list_samples({}, 0)
+    catalogue = list_whole_study(source, {}, 0)
     lines = [
         (os.path.relpath(one.file, source.path), catalogue.classes[one.label], one.patient)
         for one in catalogue.samples

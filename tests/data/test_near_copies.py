@@ -13,6 +13,7 @@ from p2pftl.data.cohort import Catalogue, number_patients
 from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.near_copies import LEAF_SIZE, compute_signature, find_near_copies
+from p2pftl.data.sources.copy_groups import merge_near_copies
 from p2pftl.data.sources.domains import Domain, Domains
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.npz import Npz
@@ -62,9 +63,9 @@ def test_near_duplicate_search_finds_exactly_the_edited_copies_of_images() -> No
 
 
 def test_near_duplicate_images_share_a_split_in_simulation_and_deployment(tmp_path: Path) -> None:
-    catalogue = list_images(tmp_path, DOUBLED)
+    catalogue = merge_near_copies(list_images(tmp_path, DOUBLED))
     assert [note[:14] for note in catalogue.notes] == ["E305 20 of 40 "]
-    at_site = list_images(tmp_path, DOUBLED, at_site=True)
+    at_site = list_images(tmp_path, DOUBLED)
     assert count_patients(at_site) == 40
     shards = split_into_shards(catalogue, ["a", "b"], Iid(), 0.3, 0.2, 1).values()
     for shard in (*shards, split_site(at_site, b"key", 0.3, 0.2, {})[0]):
@@ -75,7 +76,7 @@ def test_near_duplicate_images_share_a_split_in_simulation_and_deployment(tmp_pa
 def test_near_duplicates_in_predefined_test_set_are_reported_but_not_regrouped(
     tmp_path: Path,
 ) -> None:
-    catalogue = list_images(tmp_path, DOUBLED[:25], "x,test")
+    catalogue = merge_near_copies(list_images(tmp_path, DOUBLED[:25], "x,test"))
     assert count_patients(catalogue) == 25
     assert [note.startswith("E305 5 of 5 test ") for note in catalogue.notes] == [True]
 
@@ -83,7 +84,7 @@ def test_near_duplicates_in_predefined_test_set_are_reported_but_not_regrouped(
 def test_near_duplicate_images_at_two_sites_count_as_one_patient_with_a_warning(
     tmp_path: Path,
 ) -> None:
-    catalogue = list_images(tmp_path, DOUBLED[:25], "y,")
+    catalogue = merge_near_copies(list_images(tmp_path, DOUBLED[:25], "y,"))
     assert count_patients(catalogue) == 20
     assert catalogue.notes[-1].startswith("E305 10 of 25 ")
 
@@ -92,7 +93,7 @@ def test_near_duplicate_search_groups_true_copies_but_not_merely_similar_images(
     tmp_path: Path,
 ) -> None:
     alike = [(0.85 * draw_texture(99) + 0.15 * one).astype(np.uint8) for one in ORIGINALS]
-    catalogue = list_images(tmp_path, [*alike, alike[0] ^ 1, alike[1] ^ 1])
+    catalogue = merge_near_copies(list_images(tmp_path, [*alike, alike[0] ^ 1, alike[1] ^ 1]))
     assert number_patients(catalogue.samples).tolist() == [*range(20), 0, 1]
     assert "too many" in catalogue.notes[-1]
 
@@ -102,7 +103,7 @@ def test_adding_near_duplicates_under_dp_leaves_split_of_other_patients_unchange
 ) -> None:
     results = []
     for images in (ORIGINALS, DOUBLED):
-        catalogue = list_images(tmp_path, images, at_site=True, independent_patients=True)
+        catalogue = merge_near_copies(list_images(tmp_path, images, independent_patients=True))
         assert count_patients(catalogue) == len(images)
         shard = split_site_independently(catalogue, b"key", 0.3, 0.2, {})[0]
         trained = [sample in shard.train for sample in catalogue.samples[:20]]

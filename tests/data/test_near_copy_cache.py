@@ -9,6 +9,7 @@ import pytest
 
 from p2pftl.data.sources import copy_groups
 from p2pftl.data.sources.npz import Npz
+from p2pftl.data.sources.whole_study import list_whole_study
 
 
 def test_near_duplicate_search_is_cached_until_images_change(
@@ -20,8 +21,8 @@ def test_near_duplicate_search_is_cached_until_images_change(
     for copies in (0, 2):
         pixels[:copies] = pixels[10 : 10 + copies] + 20
         np.savez(source.path, train_images=pixels, train_labels=np.arange(count) % 2)
-        first = source.list_samples({}, 0)
+        first = list_whole_study(source, {}, 0)
         assert len({sample.patient for sample in first.samples}) == count - copies
         with monkeypatch.context() as patch:
             patch.delattr(copy_groups, "find_near_copies")
-            assert source.list_samples({}, 0) == first
+            assert list_whole_study(source, {}, 0) == first

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
+from p2pftl.data.sources.whole_study import list_whole_study
 from p2pftl.hospital.holdout import get_declared_classes, list_site_samples
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
 from tests.support.data.ct_volume import make_volume, write_nifti, write_series
@@ -65,13 +67,27 @@ def test_site_may_lack_declared_class_but_rejects_undeclared_class(
     assert (catalogue.classes, {s.label for s in catalogue.samples}) == (CLASSES, {1})
     assert catalogue.notes[-1] == "E302 this site has no example of well"
     with pytest.raises(DataError, match="E302"):
-        source.list_samples({}, 0)  # as the data of all twins
+        list_whole_study(source, {}, 0)
     with pytest.raises(DataError, match="E333"):
         list_site_samples(replace(source, classes=("well", "other")), 0)
     source = replace(source, targets=("x", "y"))
     catalogue = list_site_samples(source, 0)
     assert catalogue.notes[-1].endswith("of x")
     assert source.read(catalogue.samples[:1]).targets[0, 1] == 1
+    with pytest.raises(DataError, match=r"E333 .*column x"):
+        list_whole_study(source, {}, 0)
+
+
+def test_skipped_file_is_named_in_a_list_by_a_simulation_but_not_by_a_site(tmp_path: Path) -> None:
+    data = folder(tmp_path / "data", 2, CLASSES)
+    (data / "ill/Smith.png").write_bytes(b"broken")
+    cache = tmp_path / "cache"
+    source = Images(str(data), classes=CLASSES, broken="skip", cache_folder=str(cache))
+    assert b"Smith" not in pickle.dumps(list_site_samples(source, 0))
+    assert not [*cache.rglob("*.csv")]
+    list_whole_study(source, {}, 0)
+    (saved,) = cache.rglob("*.csv")
+    assert "Smith" in saved.read_text()
 
 
 def test_single_class_npz_is_accepted_at_site_with_warning(tmp_path: Path) -> None:
@@ -90,8 +106,10 @@ def test_nnunet_labels_map_to_declared_structures_by_name(tmp_path: Path) -> Non
     assert catalogue.notes[-1].endswith("of spleen")
     counts = np.bincount(source.read(catalogue.samples).masks[0].ravel())
     assert counts[3] > counts[1] > counts[2] == 0
-    with pytest.raises(DataError, match=r"E333.*dataset.json"):
-        list_site_samples(replace(source, structures={"liver": "liver", "tumor": "tumor"}), 0)
+    renamed = replace(source, structures={"liver": "liver", "tumor": "tumor"})
+    catalogue = list_site_samples(renamed, 0)
+    assert catalogue.notes[-1].endswith("of tumor")
+    assert renamed.read(catalogue.samples).contoured.tolist() == [[True, False]]
 
 
 def test_coco_categories_map_to_declared_classes_by_name(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from p2pftl.core.errors import DataError
+from p2pftl.data.sources.whole_study import list_whole_study
 from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.load import load_scenario
 from tests.support.data.ct_volume import make_volume, write_nifti, write_series
@@ -23,7 +24,7 @@ def read_faults(path: Path | None) -> set[tuple[str, str]]:
 def check_faults(data: Path, expected: set[tuple[str, str]]) -> None:
     starter = write_starter_scenario(str(data.parent / "new"), data=data)
     assert read_faults(starter.fault_list) == expected
-    catalogue = load_scenario(starter.path).data.source.list_samples({}, 0)
+    catalogue = list_whole_study(load_scenario(starter.path).data.source, {}, 0)
     assert read_faults(catalogue.fault_list) == expected
     for messages in (starter.details, catalogue.notes):
         assert "Git LFS" in str(messages)

@@ -66,7 +66,7 @@ def split_into_shards(
         check_shards({twin: listed[twin] for twin in twins}, catalogue, is_fold=False)
         return listed
     check_one_split_per_patient(patients)
-    if fold and catalogue.copy_groups:  # folds replace the given parts, which separated the copies
+    if fold and catalogue.fold_groups:  # folds replace the given parts, which separated the copies
         patients = _group_by_near_copies(catalogue)
     sites = _divide_among_sites(
         patients, twins, left_out_sites, split, len(catalogue.classes), None if fold else test, seed
@@ -106,7 +106,7 @@ class _SitePatients:
 def _group_by_near_copies(catalogue: Catalogue) -> dict[str, list[Sample]]:
     """Group the samples of patients who are linked by near-duplicate images."""
     samples = catalogue.samples
-    keys = merge_linked_patient_keys([sample.patient for sample in samples], catalogue.copy_groups)
+    keys = merge_linked_patient_keys([sample.patient for sample in samples], catalogue.fold_groups)
     return {keys[rows[0]]: [samples[row] for row in rows] for rows in group_rows(keys)}
 
 

@@ -55,10 +55,10 @@ def separate_by_stated_place(catalogue: Catalogue, split: PatientSplit, unit: st
         separated.append(replace(sample, patient=key) if number > 1 else sample)
     # Folds join the copies that given parts have separated, but must not do so across twins.
     twin_of = (places.get(sample, ("", ""))[0] for sample in samples)
-    groups = tuple(map(repr, zip(catalogue.copy_groups, twin_of, strict=False)))
+    groups = tuple(map(repr, zip(catalogue.fold_groups, twin_of, strict=False)))
     note = DataWarning(codes.DUPLICATE_IMAGE, _SEPARATED, count, len(samples), unit)
     notes = (*catalogue.notes, str(note)) if count else catalogue.notes
-    return replace(catalogue, samples=tuple(separated), copy_groups=groups, notes=notes)
+    return replace(catalogue, samples=tuple(separated), fold_groups=groups, notes=notes)
 
 
 def _find_places(catalogue: Catalogue, split: PatientSplit) -> dict[Sample, tuple[str, str]]:

@@ -20,7 +20,6 @@ from p2pftl.data.annotations import AnnotatedImage, BoxAnnotations, Edges, clean
 from p2pftl.data.archives import is_folder
 from p2pftl.data.boxes import BoxCohort, Boxes, label_images
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.class_names import check_for_renamed_classes
 from p2pftl.data.coco_file import read_coco_file
 from p2pftl.data.cohort import Catalogue, Sample, SiteSource, Window
 from p2pftl.data.dicom.folder import DicomSource
@@ -29,6 +28,7 @@ from p2pftl.data.dicom.voc_files import (
     get_slice_annotation,
 )
 from p2pftl.data.findings import (
+    DataWarning,
     SkipReason,
     WarningCollector,
     make_import_error,
@@ -356,16 +356,14 @@ class CocoBoxes(FileSource):
                 check_no_table_is_ignored(self.list_files(root), {"label", *named}, self.path)
         notes.findings += annotations.warnings
         self._count_unlisted_files(where, root, listed, notes)
-        # A single site may lack a declared category, but a complete data set may not.
-        categories = annotations.categories
-        missing = [name for name in self.classes if name not in categories]
-        if self.at_site:
-            unused = [name for name in categories if name not in self.classes]
-            check_for_renamed_classes(missing, unused, where)
-        elif missing:
-            problem = f"the {annotations.format} annotations have no category {missing[0]}"
-            fix = suggest_name(missing[0], categories)
-            raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
+        # The data may lack a declared category, unless they seem to have it under another name.
+        unused = [name for name in annotations.categories if name not in self.classes]
+        for name in sorted({*self.classes}.difference(annotations.categories)):
+            problem = f"the {annotations.format} annotations have no category {name}"
+            if unused:
+                fix = f"rename or add the category; {suggest_name(name, unused)}"
+                raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
+            notes.findings.append(DataWarning(codes.INVALID_LABEL, problem))
         return annotations
 
     def _place_boxes(

@@ -24,9 +24,6 @@ _DOUBTFUL_LABEL = SkipReason(
 _KEPT_DOUBTFUL_LABEL = SkipReason(
     codes.DUPLICATE_IMAGE, "are used although the same image occurs with different labels"
 )
-_TEST_COPY = SkipReason(
-    codes.DUPLICATE_IMAGE, "left out: test images that are also in train or val"
-)
 
 
 def drop_undeclared_classes(
@@ -99,20 +96,6 @@ def report_conflicting_labels(
     labels = collect_values((tuple(item.fingerprints), _get_label(item)) for item in items)
     count = sum(len(labels[tuple(item.fingerprints)]) > 1 for item in items)
     notes.reasons[unit] += [_KEPT_DOUBTFUL_LABEL] * count
-
-
-def drop_test_copies(
-    items: Sequence[ListedItem], notes: WarningCollector, unit: Unit
-) -> list[ListedItem]:
-    """Drop the test images that are also training or validation images, with the warning E305."""
-    trained = {tuple(item.fingerprints) for item in items if item.row.split != "test"}
-    kept = [
-        item
-        for item in items
-        if item.row.split != "test" or tuple(item.fingerprints) not in trained
-    ]
-    notes.reasons[unit] += [_TEST_COPY] * (len(items) - len(kept))
-    return kept
 
 
 def keep_one_split_per_patient(

@@ -39,12 +39,11 @@ _PRIVATE = (
 def group_near_copies(
     catalogue: Catalogue, signatures: Sequence[bytes], source: SiteSource
 ) -> Catalogue:
-    """Merge patients who share a near-duplicate image, to limit leakage between splits.
+    """Group the patients who share a near-duplicate image, to limit leakage between splits.
 
-    Copies that the data put into different parts keep their patient keys. They are linked in
-    `Catalogue.copy_groups`, for folds. Under differential privacy, where one patient must not
-    affect another, copies are only counted. At any other live site the result goes to
-    `Catalogue.copy_groups`, and the patient keys stay unchanged.
+    The groups go to `Catalogue.copy_groups` and `Catalogue.fold_groups`, and the samples stay
+    unchanged. Under differential privacy, where one patient must not affect another, copies are
+    only counted.
 
     Args:
         signatures: result of `compute_signature` or `compute_volume_signature` for each sample
@@ -68,14 +67,11 @@ def group_near_copies(
             _TOO_MANY: len(np.unique(pairs[same_part & ~together])),
             _OTHER_SITE: len(np.unique(pairs[together & ~same_site])),
         }
-        if source.at_site:  # a privacy ledger would merge equal keys for good
-            catalogue = replace(catalogue, copy_groups=tuple(groups))
-        else:
-            catalogue = replace(catalogue, samples=_rename_patients(samples, groups))
-            if not same_part.all():
-                crossing = NearCopies(pairs[~same_part], correlations[~same_part])
-                linked = _merge_patients(catalogue.samples, crossing)
-                catalogue = replace(catalogue, copy_groups=tuple(linked))
+        catalogue = replace(catalogue, copy_groups=tuple(groups))
+        if not same_part.all():
+            crossing = NearCopies(pairs[~same_part], correlations[~same_part])
+            linked = _merge_patients(merge_near_copies(catalogue).samples, crossing)
+            catalogue = replace(catalogue, fold_groups=tuple(linked))
     unit = "volumes" if source.has_volumes else "images"
     warnings = [
         DataWarning(codes.DUPLICATE_IMAGE, problem, count, len(samples), unit)
@@ -86,19 +82,21 @@ def group_near_copies(
     return replace(catalogue, notes=(*catalogue.notes, *notes))
 
 
-def _rename_patients(samples: Sequence[Sample], keys: Sequence[str]) -> tuple[Sample, ...]:
-    """Give samples the keys of their merged patients.
+def merge_near_copies(catalogue: Catalogue) -> Catalogue:
+    """Make each of `Catalogue.copy_groups` one patient.
 
     A sample with no split follows its copy to "train".
     """
-    keyed = [*zip(samples, keys, strict=True)]
+    if not catalogue.copy_groups:
+        return catalogue
+    keyed = [*zip(catalogue.samples, catalogue.copy_groups, strict=True)]
     parts = {key: sample.split for sample, key in keyed if sample.split}
     renamed = []
     for sample, key in keyed:
         part = sample.split or parts.get(key, "")
         is_changed = (key, part) != (sample.patient, sample.split)
         renamed.append(replace(sample, patient=key, split=part) if is_changed else sample)
-    return tuple(renamed)
+    return replace(catalogue, samples=tuple(renamed), copy_groups=())
 
 
 class _Search(NamedTuple):

@@ -126,7 +126,6 @@ class Dicom(DicomSource, FileSource):
                 self.path,
                 self.targets,
                 allow_ids=True,
-                at_site=self.at_site,
                 further=self.columns,
                 notes=notes,
             )

@@ -38,6 +38,7 @@ from p2pftl.data.holdout.private_shards import list_split_keys
 from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.patients import make_sample_identity
 from p2pftl.data.sources.medmnist import MedMnist
+from p2pftl.data.sources.whole_study import list_whole_study
 from p2pftl.data.split import Iid, group_by_patient
 
 Bound = Annotated[float, Interval(ge=0, le=1)]
@@ -170,7 +171,7 @@ class Domains(DataSource):
             source = self._get_source(name)
             full = next((known for other, known in listed if other == source), None)
             if full is None:
-                full = source.list_samples({twin: scanners[twin]}, domain_seed)
+                full = list_whole_study(source, {twin: scanners[twin]}, domain_seed)
                 if not full.synthetic:  # synthetic samples depend on the seed
                     listed.append((source, full))
             if self.colour is None and full.is_colour:
@@ -206,10 +207,10 @@ class Domains(DataSource):
                 if self.independent_patients
                 for key in list_split_keys(catalogue)
             ),
-            copy_groups=tuple(
+            fold_groups=tuple(
                 f"{domain_names[twin]}{_DOMAIN_SEPARATOR}{key}"
                 for twin, catalogue in catalogues.items()
-                for key in catalogue.copy_groups or [one.patient for one in catalogue.samples]
+                for key in catalogue.fold_groups or [one.patient for one in catalogue.samples]
             ),
         )
 

@@ -24,7 +24,6 @@ from p2pftl.data.patients import merge_linked_patient_keys
 from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
-    drop_test_copies,
     drop_undeclared_classes,
     keep_one_split_per_patient,
     report_conflicting_labels,
@@ -63,7 +62,7 @@ class FileSource(SiteSource):
         """Find the items, unify labels and patients, resolve conflicts, and group near copies.
 
         Raises:
-            DataError: E301 without usable items, E302, E305, E306, E333, and those of `find_items`
+            DataError: E301 without usable items, E305, E306, E333, and those of `find_items`
         """
         if self.independent_patients:
             by_patient.refuse_blocks(getattr(self, "block", None))
@@ -145,8 +144,6 @@ class FileSource(SiteSource):
 
     def _build_catalogue(self, listing: Listing, classes: tuple[str, ...]) -> Catalogue:
         catalogue = build_catalogue(listing, classes, "grey" if self.is_grey else "HU")
-        if not self.at_site:  # there the list would outlive the withdrawal of a patient
-            catalogue = replace(catalogue, fault_list=listing.notes.save_skipped_files())
         return group_near_copies(catalogue, [item.signature for item in listing.items], self)
 
     def _unify_names(self, listing: Listing) -> None:
@@ -175,8 +172,6 @@ class FileSource(SiteSource):
         found = listing.items
         notes = listing.notes
         if listing.copies is CopyRule.REPORT:
-            if self.at_site:  # a site's saved split puts an image into only one part
-                listing.items = drop_test_copies(found, notes, listing.unit)
             report_conflicting_labels(listing.items, notes, listing.unit)
             return
         listing.items = drop_conflicting_copies(

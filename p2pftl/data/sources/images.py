@@ -289,7 +289,6 @@ class Images(FileSource):
             str(self._root),
             self.targets,
             allow_ids=False,
-            at_site=self.at_site,
             further=self.columns,
             notes=notes,
         )

@@ -126,7 +126,6 @@ class LabelledVolumes(VolumeSource):
             self.manifest,
             self.path,
             self.targets,
-            at_site=self.at_site,
             further=self.columns,
             notes=finder.notes,
         )

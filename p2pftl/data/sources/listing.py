@@ -11,8 +11,10 @@ from typing import Literal
 from p2pftl.core import codes
 from p2pftl.data.bags import BagMembership, Unit, encode_keys_as_integers, group_rows
 from p2pftl.data.cells import normalize_category
-from p2pftl.data.class_names import encode_class_labels, unify_spellings
+from p2pftl.data.class_names import unify_spellings
 from p2pftl.data.cohort import Catalogue, Group, Sample, SampleIdentity, SiteSource
+from p2pftl.data.faults import format_fault_list
+from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.manifest import Manifest, ManifestRow
 from p2pftl.data.patients import (
@@ -131,20 +133,15 @@ class Listing:
         """Order or regroup the items once their patients are known. The default does nothing."""
 
     def assign_labels(self, source: SiteSource) -> tuple[str, ...]:
-        """Set the integer label of each cleaned item, and return the class or target names.
-
-        Raises:
-            DataError: E302 for fewer than two classes
-        """
+        """Set the integer label of each cleaned item, and return the class or target names."""
         if self.classes is not None:
             return self.classes
         if source.targets:
             return source.targets
-        names = [item.class_name for item in self.items]
-        order = source.get_declared_classes()
-        classes, labels = encode_class_labels(names, order, self.where, source.at_site)
-        for item, label in zip(self.items, labels, strict=True):
-            item.label = label
+        names = {item.class_name for item in self.items}
+        classes = source.get_declared_classes() or tuple(sorted(names, key=natural_sort_key))
+        for item in self.items:
+            item.label = classes.index(item.class_name)
         return classes
 
 
@@ -275,6 +272,7 @@ def build_catalogue(
         identities=tuple(map(_identify_item, items)),
         input_facts=listing.input_facts,
         is_colour=listing.is_colour,
+        faults=format_fault_list(listing.notes.skipped) if listing.notes.skipped else b"",
     )
 
 

@@ -174,8 +174,8 @@ class Npz(FileSource):
             yield item
 
     def _name_classes(self, present: set[int]) -> tuple[str, ...]:
-        if len(present) < (1 if self.at_site else 2):
-            problem = f"the archive has {len(present)} class(es) with images; at least 2 are needed"
+        if not present:
+            problem = "the archive has no images"
             raise DataError(codes.TOO_FEW_CLASSES, problem, where=self.path)
         count = len(self.classes) if self.classes else min(max(present) + 1, COUNT_CAP)
         if min(present) < 0 or max(present) >= count:

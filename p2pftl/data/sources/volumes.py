@@ -18,7 +18,6 @@ from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import is_folder, list_files_and_zip_members
 from p2pftl.data.cells import normalize_category
-from p2pftl.data.class_names import check_for_renamed_classes
 from p2pftl.data.cohort import Catalogue, Sample, Window
 from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import DataWarning, WarningCollector
@@ -44,7 +43,6 @@ from p2pftl.data.volumes.case_reader import (
     get_regions,
 )
 from p2pftl.data.volumes.cases import (
-    NNUNET_FILE,
     Case,
     CaseList,
     check_has_mask,
@@ -455,8 +453,6 @@ class Volumes(VolumeSource):
             fix = suggest_name(strangers[0], texts)
         if problem:
             raise DataError(codes.INVALID_LABEL, problem, where="data.structures", fix=fix)
-        if self.at_site:
-            _check_labels(texts, listing.labels, f"{self.path}: {NNUNET_FILE}")
         return texts
 
 
@@ -561,14 +557,6 @@ def _explain_missing_structures(
         volumes = sum(map(bool, lacking))
         warnings.append(DataWarning(codes.PARTIAL_CONTOURS, problem, volumes, len(cases), unit))
     return warnings
-
-
-def _check_labels(patterns: Mapping[str, str], labels: Collection[str], where: str) -> None:
-    """Raise E333 if a requested structure seems to have another name in the nnU-Net labels."""
-    matched = _match_labels(patterns, labels)
-    missing = [name for name in patterns if name not in matched]
-    unused = [label for label in labels if not _match_labels(patterns, [label])]
-    check_for_renamed_classes(missing, unused, where)
 
 
 def _check_names(case: Case, structures: Sequence[str]) -> None:

@@ -36,6 +36,7 @@ from p2pftl.core.utils.cache_folder import make_cache_subfolder, translate_cache
 from p2pftl.core.utils.logs import notices
 from p2pftl.data.colour import to_pillow_layout
 from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.whole_study import list_whole_study
 from p2pftl.experiments.api import images
 
 TABLE_FILE = "images.csv"
@@ -413,7 +414,7 @@ def _check_images(folder: Path, survey: _Survey) -> None:
             colour=True,
             cache_folder=None,
         )
-        source.list_samples({}, 0)
+        list_whole_study(source, {}, 0)
     except DataError as error:
         where = name_items(error.where)
         fix = name_items(error.fix)

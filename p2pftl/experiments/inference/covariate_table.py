@@ -72,7 +72,6 @@ def read_covariates(model: TrainedModel, table: Path | None) -> CovariateTable |
         os.path.abspath(table.expanduser().parent),
         (),
         allow_ids=True,
-        at_site=False,
         further=Columns(covariates),
         has_labels=False,
     )

@@ -27,6 +27,7 @@ from p2pftl.data.cohort import (
 from p2pftl.data.columns import Columns
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
+from p2pftl.data.sources.copy_groups import merge_near_copies
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
@@ -183,7 +184,7 @@ def list_labelled_data(
         else:
             source, notes = detect_data_source(model, path, scratch)
         source = _declare_classes(model, _apply_preprocessing(model, source), columns)
-        catalogue = source.list_samples({}, 0)
+        catalogue = merge_near_copies(source.list_samples({}, 0))
         if scenario and scenario.data.one_image_per_patient:
             catalogue = declare_images_as_patients(catalogue)
         catalogue = replace(catalogue, notes=(*notes, *catalogue.notes))
@@ -265,7 +266,7 @@ def _check_kind(model: TrainedModel, source: DataSource, size: int | None) -> No
 def _declare_classes(model: TrainedModel, source: Any, columns: Columns) -> DataSource:
     """Configure a data source with the model's classes, even those that the data lack."""
     names = model.data.classes
-    keys: dict[str, object] = {"at_site": True}
+    keys: dict[str, object] = {}
     if isinstance(source, Volumes):
         given = dict(zip(_simplify([*source.structures]), source.structures.values(), strict=True))
         if source.pictures:

@@ -73,7 +73,7 @@ def test_faulty_box_table_is_refused_without_quoting_cells(
 
 def test_skipping_invalid_box_drops_its_whole_dicom_slice(tmp_path: Path) -> None:
     source = write_source(tmp_path, f"{HEADER}\nUID.dcm,1,2,,12\nUID.dcm,1,2,9,12")
-    assert len(read_all(replace(source, broken="skip", at_site=True))) == 2
+    assert len(read_all(replace(source, broken="skip"))) == 2
 
 
 @pytest.mark.parametrize("is_turned", [False, True])

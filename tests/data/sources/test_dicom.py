@@ -24,6 +24,7 @@ from p2pftl.data.dicom.voc_files import read_voc_slice_annotations
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import SkipReason
 from p2pftl.data.sources.dicom import Dicom
+from p2pftl.data.sources.whole_study import list_whole_study
 from tests.support.data.ct_file import (  # fmt: skip
     BIG_ENDIAN,
     DEFLATED,
@@ -453,7 +454,7 @@ def test_malformed_dicom_file_is_rejected_without_leaking_content(
     root = folder(tmp_path / "d")
     (root / f"{SECRET}.dcm").write_bytes(spoil(elements()))
     error = catch_dicom_error(
-        lambda: Dicom(str(root), label="kernel").list_samples({}, 0), code, capfd
+        lambda: list_whole_study(Dicom(str(root), label="kernel"), {}, 0), code, capfd
     )
     assert "file 9 of 9" in error.where
 
@@ -507,7 +508,7 @@ def test_dicom_source_rejects_unusable_folder(
 ) -> None:
     root = folder(tmp_path / "d")
     spoil(root)
-    catch_dicom_error(lambda: Dicom(str(root), label="kernel").list_samples({}, 0), code)
+    catch_dicom_error(lambda: list_whole_study(Dicom(str(root), label="kernel"), {}, 0), code)
 
 
 def test_dicom_skip_mode_skips_broken_symlinks_and_named_pipes(tmp_path: Path) -> None:

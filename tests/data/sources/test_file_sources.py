@@ -23,6 +23,7 @@ from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.medmnist import MedMnist
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
+from p2pftl.data.sources.whole_study import list_whole_study
 from tests.support.data import ct_file
 from tests.support.data.ct_volume import make_volume, write_nifti
 
@@ -222,7 +223,7 @@ def test_file_source_reports_and_cleans_dirty_data(
             source.list_samples({}, 0)
         assert caught.value.code == dirt.code
         source = replace(source, broken="skip")
-    catalogue = source.list_samples({}, 0)
+    catalogue = list_whole_study(source, {}, 0)
     assert has_note(catalogue, dirt.code, dirt.word)
     assert len(catalogue.samples) == len(CLEAN) + 1 - dirt.left_out
     assert count_patients(catalogue) == dirt.patients
@@ -236,7 +237,7 @@ def test_independent_patients_are_neither_merged_nor_left_out_because_of_others(
     make_source: MakeSource, name: str, case: str
 ) -> None:
     source = make_source(name, [DIRT[case].entry])
-    catalogue = replace(source, at_site=True, independent_patients=True).list_samples({}, 0)
+    catalogue = replace(source, independent_patients=True).list_samples({}, 0)
     assert count_patients(catalogue) == len(catalogue.samples) == len(CLEAN) + 1
     assert not catalogue.copy_groups
     assert has_note(catalogue, "E305") == (DIRT[case].code == "E305")

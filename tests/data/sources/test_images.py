@@ -18,6 +18,7 @@ from p2pftl.data.files import natural_sort_key
 from p2pftl.data.image_file import PictureDecoder
 from p2pftl.data.manifest import read_manifest
 from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.whole_study import list_whole_study
 from tests.support.data.image_folders import catch_image_error, folder, levels, table
 from tests.support.data.wording import has_parts, list_counts
 
@@ -208,7 +209,9 @@ def test_image_source_rejects_malformed_manifest(
 ) -> None:
     manifest = table(folder(tmp_path / "d", 2), text)
     classes = ("a", "b") if "label not among" in str(text) or ",q" in str(text) else None
-    catch_image_error(lambda: Images(manifest=manifest, classes=classes).list_samples({}, 0), code)
+    catch_image_error(
+        lambda: list_whole_study(Images(manifest=manifest, classes=classes), {}, 0), code
+    )
 
 
 def test_manifest_error_includes_line_number(tmp_path: Path) -> None:
@@ -321,7 +324,7 @@ def test_image_source_rejects_missing_empty_or_single_class_folder(tmp_path: Pat
     Image.fromarray(levels(1)).save(tmp_path / "a.png")
     catch_image_error(lambda: Images(str(tmp_path)).list_samples({}, 0), "E302")
     catch_image_error(
-        lambda: Images(str(folder(tmp_path / "one", 2, ("a",)))).list_samples({}, 0), "E302"
+        lambda: list_whole_study(Images(str(folder(tmp_path / "one", 2, ("a",)))), {}, 0), "E302"
     )
     catch_image_error(lambda: Images(manifest=str(tmp_path / "no.csv")).list_samples({}, 0), "E301")
 

@@ -14,6 +14,7 @@ import pytest
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.sources.npz import Npz
+from p2pftl.data.sources.whole_study import list_whole_study
 from tests.support.data.archives import REAL, catch_archive_error
 
 
@@ -167,7 +168,7 @@ def test_npz_source_rejects_invalid_arrays(
     tmp_path: Path, code: str, changes: dict[str, Any]
 ) -> None:
     path = archive(tmp_path / "a.npz", sound(), **changes)
-    catch_archive_error(lambda: Npz(path).list_samples({}, 0), code)
+    catch_archive_error(lambda: list_whole_study(Npz(path), {}, 0), code)
 
 
 def test_npz_source_rejects_missing_or_non_npz_file(tmp_path: Path) -> None:

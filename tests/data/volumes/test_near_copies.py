@@ -7,6 +7,7 @@ import numpy as np
 
 from p2pftl.data.cohort import Catalogue, number_patients
 from p2pftl.data.near_copies import find_near_copies
+from p2pftl.data.sources.copy_groups import merge_near_copies
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
@@ -58,7 +59,7 @@ def test_near_duplicate_search_finds_only_edited_copies_among_similar_volumes() 
 def test_volume_copied_to_another_format_counts_as_same_patient_with_a_warning(
     tmp_path: Path,
 ) -> None:
-    catalogue = list_with_copies(tmp_path)
+    catalogue = merge_near_copies(list_with_copies(tmp_path))
     assert number_patients(catalogue.samples).tolist() == [*range(8), 0, 1, 2]
     assert catalogue.notes[0].startswith("E305 3 of 11 volumes are near copies")
 
@@ -67,7 +68,9 @@ def test_near_duplicate_segmentation_volumes_count_as_one_patient(tmp_path: Path
     for number, hu in enumerate([*ORIGINALS[:3], add_noise(ORIGINALS[1])]):
         write_nifti(tmp_path / f"{number}/ct.nii", hu)
         write_nifti(tmp_path / f"{number}/liver.nii", (hu > 0).astype(np.int16))
-    catalogue = Volumes(str(tmp_path), structures={"liver": "liver"}).list_samples({}, 0)
+    catalogue = merge_near_copies(
+        Volumes(str(tmp_path), structures={"liver": "liver"}).list_samples({}, 0)
+    )
     assert number_patients(catalogue.samples).tolist() == [0, 1, 2, 1]
 
 
@@ -75,12 +78,12 @@ def test_near_duplicate_volumes_in_npz_file_count_as_one_patient(tmp_path: Path)
     volumes = np.array([*ORIGINALS, add_noise(ORIGINALS[2])]) // 5 + 220
     path = tmp_path / "a.npz"
     np.savez(path, train_images=volumes.astype(np.uint8), train_labels=np.arange(9) % 2)
-    catalogue = Npz(str(path), slices=8).list_samples({}, 0)
+    catalogue = merge_near_copies(Npz(str(path), slices=8).list_samples({}, 0))
     assert number_patients(catalogue.samples).tolist() == [*range(8), 2]
 
 
 def test_deployed_site_keeps_near_duplicate_volumes_in_the_same_split(tmp_path: Path) -> None:
-    catalogue = list_with_copies(tmp_path, at_site=True)
+    catalogue = list_with_copies(tmp_path)
     for key in (b"a", b"b", b"c"):
         shard = split_site(catalogue, key, 0.3, 0.2, {})[0]
         parts = [(one in shard.train, one in shard.test) for one in catalogue.samples]
@@ -92,7 +95,7 @@ def test_adding_duplicate_volumes_under_dp_leaves_split_of_other_patients_unchan
 ) -> None:
     results = []
     for copies in (0, 3):
-        catalogue = list_with_copies(tmp_path, copies, at_site=True, independent_patients=True)
+        catalogue = list_with_copies(tmp_path, copies, independent_patients=True)
         assert number_patients(catalogue.samples).tolist() == [*range(8 + copies)]
         assert not catalogue.copy_groups
         shard = split_site_independently(catalogue, b"key", 0.3, 0.2, {})[0]

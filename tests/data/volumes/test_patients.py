@@ -49,7 +49,7 @@ def test_table_with_empty_patient_cells_does_not_claim_patients(tmp_path: Path) 
 
 
 def test_site_groups_volumes_by_files_per_patient(tmp_path: Path) -> None:
-    source = LabelledVolumes(write_table(tmp_path, "{}.nii", ""), at_site=True)
+    source = LabelledVolumes(write_table(tmp_path, "{}.nii", ""))
     catalogue = group_files_into_patients(source.list_samples({}, 0), 2)
     assert [sample.patient for sample in catalogue.samples] == ["p0001", "p0001", "p0002", "p0002"]
     assert not catalogue.notes

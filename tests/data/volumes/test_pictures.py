@@ -283,11 +283,9 @@ def test_one_mask_changes_the_model_card_only_without_privacy(
 def test_site_recognises_a_picture_that_it_has_classified(tmp_path: Path) -> None:
     write_pictures(tmp_path, "a/{}.png", "a/{}_mask.png")
     classified = import_source(
-        tmp_path, ImportOptions(folders="class"), classes=("a", "b"), at_site=True
+        tmp_path, ImportOptions(folders="class"), classes=("a", "b")
     ).list_samples({}, 0)
-    assert (
-        make_source(tmp_path, at_site=True).list_samples({}, 0).identities == classified.identities
-    )
+    assert make_source(tmp_path).list_samples({}, 0).identities == classified.identities
 
 
 def test_copy_in_a_folder_named_after_segmentation_is_no_structure(tmp_path: Path) -> None:

@@ -79,9 +79,7 @@ def test_patient_withdrawal_permanently_removes_labels_and_clears_image_cache(
         bench.receive(kept)
         assert len(write_table(bench, path, table)) == 2
         cache, folder = str(tmp_path / "cache"), str(bench.store.studies)
-        reader = Dicom(
-            folder, 16, "manufacturer", classes=("GE", "SIEMENS"), at_site=True, cache_folder=cache
-        )
+        reader = Dicom(folder, 16, "manufacturer", classes=("GE", "SIEMENS"), cache_folder=cache)
         samples = reader.list_samples({}, 0).samples
         before = reader.read(samples).pixels
         bench.receive(gone)

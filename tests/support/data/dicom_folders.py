@@ -9,6 +9,7 @@ import numpy as np
 
 from p2pftl.data.cohort import Catalogue
 from p2pftl.data.sources.dicom import Dicom
+from p2pftl.data.sources.whole_study import list_whole_study
 from tests.support.data.ct_file import SECRET
 from tests.support.data.hospital import draw_slice
 
@@ -17,7 +18,7 @@ HU = draw_slice(0)
 
 def list_folder(root: Path, **keys: Any) -> Catalogue:
     label = None if "manifest" in keys else "kernel"
-    catalogue = Dicom(str(root), size=16, label=label, **keys).list_samples({}, 0)
+    catalogue = list_whole_study(Dicom(str(root), size=16, label=label, **keys), {}, 0)
     assert SECRET not in str(catalogue.notes)
     return catalogue
 

@@ -174,7 +174,7 @@ def _parse_label_table(table: Table, source: DicomSource) -> Manifest:
         table = replace(table, lines=tuple(line for line in table.lines if line[1]["label"]))
     if not table.lines:
         return Manifest(())
-    return parse_manifest(table, None, source.targets, allow_ids=True, at_site=True)
+    return parse_manifest(table, None, source.targets, allow_ids=True)
 
 
 def _replace_labels(

@@ -108,7 +108,7 @@ def _parse_labels(table: Table, source: DicomSource) -> dict[str, str] | None:
         return {}
     labelled = replace(table, lines=lines)
     labels = {}
-    for row in parse_manifest(labelled, None, source.targets, allow_ids=True, at_site=True).rows:
+    for row in parse_manifest(labelled, None, source.targets, allow_ids=True).rows:
         if (cells := normalise_label_values(row, source)) is None:
             fix = f"use {', '.join(source.get_declared_classes())}, or leave the cell empty"
             problem = "the label is not one of the federation's classes"
