@@ -90,13 +90,6 @@ def is_folder(path: Path) -> bool:
     return False
 
 
-def list_folders(folder: Path) -> list[Path]:
-    """List the direct subfolders and zip files of a folder, which may be inside a zip file."""
-    archive = find_archive(folder)
-    paths = _open_archive(archive, "").below if archive else folder.iterdir()
-    return [path for path in paths if path.parent == folder and is_folder(path)]
-
-
 def explain_unsupported_file(path: Path, reason: SkipReason) -> list[SkipReason]:
     """Return the reasons to report for skipping a file of an unsupported format.
 

@@ -6,8 +6,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from p2pftl.data.class_folders import FolderLevels
 from p2pftl.data.tables import TABLE_SUFFIXES
+
+FolderLevels = Literal[
+    "class", "scanner/class", "class/patient", "scanner/class/patient", "patient/class"
+]
+"""The meaning of each folder level, not counting the folders train, val and test."""
 
 Task = Literal["classification", "multilabel", "regression", "detection", "segmentation"]
 

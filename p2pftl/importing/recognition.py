@@ -24,19 +24,19 @@ from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.npz_file import is_npz
 from p2pftl.data.path_names import SPLIT_WORD, find_matching_word, is_image, split_words
 from p2pftl.data.tables import Table
-from p2pftl.data.volumes.cases import NNUNET_FILE, is_nnunet_folder
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.formats import is_volume_file
 from p2pftl.importing.arrays import import_archive
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
 from p2pftl.importing.layouts.image_folder import ImageFolder, list_image_folder
 from p2pftl.importing.layouts.label_tables import TableReader, read_tables
+from p2pftl.importing.nnunet import NNUNET_FILE, import_nnunet, is_nnunet_folder
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.patients import add_origins
 from p2pftl.importing.picture_masks import STRAY_FILES
 from p2pftl.importing.pictures import import_pictures
 from p2pftl.importing.scans import SAMPLED_FILES, import_scans
-from p2pftl.importing.volume_masks import import_nnunet, import_volume_masks
+from p2pftl.importing.volume_masks import import_volume_masks
 
 STRAY_SHARE = 0.1  # images up to this fraction of the main format are ignored as previews or icons
 _PICTURE = "image"

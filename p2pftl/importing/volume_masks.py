@@ -10,12 +10,12 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.path_names import is_image, list_parent_folder_names
 from p2pftl.data.tables import Table
-from p2pftl.data.volumes.cases import Case, list_nnunet_cases, list_patient_folders
+from p2pftl.data.volumes.cases import Case
 from p2pftl.data.volumes.dicom_masks import list_structure_names
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.formats import get_stem, is_volume_file, name_mask_file, read_label_maps
@@ -25,7 +25,7 @@ from p2pftl.importing.layouts.image_folder import MASK, ImageFolder
 from p2pftl.importing.layouts.label_tables import TableReader
 from p2pftl.importing.layouts.volume_pairs import find_volume_masks, pair_volumes
 from p2pftl.importing.options import ImportOptions
-from p2pftl.importing.picture_masks import choose_picture_window, list_imported_cases
+from p2pftl.importing.picture_masks import list_imported_cases
 
 SAMPLED_CASES = 8  # cases whose masks are read
 SEARCHED_FILES = 600  # DICOM files among which a mask is looked for, to cover one whole patient
@@ -38,32 +38,6 @@ def list_scan_folder(root: Path, files: Sequence[Path], scans: Sequence[Path]) -
     masks = dict.fromkeys(find_volume_masks(_find_common_folder(root, scans), volumes), MASK)
     images = [scan for scan in scans if scan not in masks]
     return ImageFolder(root, files, list_parent_folder_names(root, images), masks)
-
-
-def import_nnunet(root: Path, folder: Path) -> ImportedData:
-    """Import the nnU-Net or Decathlon data set in `folder`, which lies in the data folder `root`.
-
-    Raises:
-        DataError: E301, E334
-    """
-    listing = list_nnunet_cases(str(folder), folder)
-    channel = {} if listing.channel is None else {"channel": str(listing.channel)}
-    rows = [
-        {
-            "file": format_cell(root, case.image),
-            "mask": format_cell(root, case.mask) if case.mask.exists() else "",
-            "split": case.split,
-            **channel,
-        }
-        for case in listing.cases
-    ]
-    structures = {name: "|".join(map(str, values)) for name, values in listing.labels.items()}
-    keys: dict[str, object] = {"structures": structures, "complete": [*structures]}
-    notes = listing.findings
-    if is_image(listing.cases[0].mask):
-        keys = {"pictures": True, **keys, **choose_picture_window(listing.cases)}
-        notes = tuple(note for note in notes if note.code != codes.NOT_HOUNSFIELD)
-    return ImportedData("volumes", root, "in nnU-Net's layout", rows, keys, notes=notes)
 
 
 def import_volume_masks(
@@ -134,7 +108,8 @@ def import_volume_pairs(
 def _import_patient_folders(root: Path, scans: Sequence[Path]) -> ImportedData | None:
     """Import one subfolder per patient with a volume and masks, or return None without them."""
     base = _find_common_folder(root, scans)
-    folders = list_patient_folders(base, [scan for scan in scans if scan.is_relative_to(base)])
+    names = {scan.relative_to(base).parts[0] for scan in scans if scan.parent != base}
+    folders = [base / name for name in sorted(names, key=natural_sort_key)]
     cases = [Case("", folder, folder, "") for folder in folders[:SAMPLED_CASES]]
     if sum(map(_has_volume_and_masks, cases)) < 2:  # some may lack masks
         return None

@@ -40,6 +40,7 @@ REMOVED_KEYS = {
     "aggregator.iterations": _make_constant("geometric_median", 8),
     "cloud.linkage": _make_constant("clustered", "complete"),
     "codec.block": _make_constant("int8", 256),
+    "data.folders": RemovedKey(("images",), (None, "class"), _IMPORT),
     "data.group_pattern": RemovedKey(("images", "coco_boxes", "volumes"), (None,), _IMPORT),
     "data.site_by": RemovedKey(("volumes",), ("institute",), _IMPORT),
     "knowledge.towards": _make_constant("lda", "diagonal"),

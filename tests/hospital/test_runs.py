@@ -201,6 +201,8 @@ def test_live_site_trains_segmentation_on_local_volumes(tmp_path: Path, pictures
             write_nifti(case / "ct.nii.gz", hu)
             write_nifti(case / "liver.nii.gz", (mask > 0).astype("int16"))
     init_one_site(tmp_path)
+    result = p2pftl(tmp_path / "north", "import", "site/site.yaml")
+    assert result.exit_code == 0, result.output
     data = {"use": "volumes", "structures": {"liver": "liver"}, "pictures": pictures}
     result = run_one_site(tmp_path, task="segmentation", data=data, model={})
     assert result.exit_code == 0, result.output

@@ -23,6 +23,7 @@ from p2pftl.hospital.holdout import get_declared_classes, list_site_samples
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
 from tests.support.data.ct_volume import make_volume, write_nifti, write_series
 from tests.support.data.image_folders import folder
+from tests.support.data.imports import import_source
 
 CLASSES = ("well", "ill")
 
@@ -101,7 +102,9 @@ def test_nnunet_labels_map_to_declared_structures_by_name(tmp_path: Path) -> Non
     write_nifti(tmp_path / "imagesTr/a_0000.nii", hu)
     write_nifti(tmp_path / "labelsTr/a.nii", mask)
     (tmp_path / "dataset.json").write_text('{"labels": {"liver": 1, "tumour": 2}}')
-    source = Volumes(str(tmp_path), structures={n: n for n in ("tumour", "spleen", "liver")})
+    source = import_source(
+        tmp_path, complete=(), structures={n: n for n in ("tumour", "spleen", "liver")}
+    )
     catalogue = list_site_samples(source, 0)
     assert catalogue.notes[-1].endswith("of spleen")
     counts = np.bincount(source.read(catalogue.samples).masks[0].ravel())

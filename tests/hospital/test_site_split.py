@@ -21,11 +21,11 @@ from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.npz import Npz
-from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.split import Iid
 from p2pftl.hospital.holdout import list_site_samples, split_site
 from tests.support.data.ct_volume import make_volume, write_nifti, write_series
 from tests.support.data.image_folders import levels
+from tests.support.data.imports import list_patient_folders
 
 KEY, CLASSES = b"secret", ("a", "b")
 
@@ -154,7 +154,7 @@ def write_site(kind: str, root: Path, studies: Mapping[str, int]) -> DataSource:
     table = root / "labels.csv"
     table.write_text("file,label\n" + "".join(f"{name},a\n" for name in studies))
     if kind == "volumes":
-        return Volumes(str(root), structures={"liver": "liver"})
+        return list_patient_folders(root, structures={"liver": "liver"})
     sources = {"images": Images, "dicom": Dicom, "labelled": LabelledVolumes}
     source: DataSource = sources[kind](path=str(root), manifest=str(table), classes=CLASSES)
     return source

@@ -10,6 +10,7 @@ from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.hospital.membership.site import create_site, open_site
 from p2pftl.scenario.load import load_scenario
 from tests.support.cli.app import app
+from tests.support.data.ct_volume import make_volume, write_nifti
 from tests.support.data.imports import read_rows, write_rows
 from tests.support.data.layouts import MASK, make_noise, write_file
 
@@ -247,3 +248,33 @@ def test_import_of_a_scenario_without_files_is_refused():
     invoke("new", "s")
     result = CliRunner().invoke(app, ["import", "s.yaml"])
     assert (result.exit_code, "E613" in result.output) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("image", "mask"),
+    [("imagesTr/a{}_0000.nii", "labelsTr/a{}.nii"), ("p{}/ct.nii", "p{}/liver.nii")],
+    ids=["nnU-Net", "folder per patient"],
+)
+def test_volumes_without_a_table_are_refused_until_they_are_imported(image, mask):
+    for k in range(2):
+        hu, labels = make_volume(k)
+        write_nifti(Path("data", image.format(k)), hu)
+        write_nifti(Path("data", mask.format(k)), labels.clip(0, 1))
+    write_file(Path("data/dataset.json"), '{"labels": {"liver": 1}}')
+    data = "data: {use: volumes, path: data, structures: {organ: liver}}\n"
+    Path("s.yaml").write_text(f"{REST}task: segmentation\n{data}")
+    with pytest.raises(DataError, match=r"E335 .*p2pftl import"):
+        list_samples()
+    invoke("import", "s.yaml")
+    assert [sample.present for sample in list_samples().samples] == [{"organ"}] * 2
+
+
+def test_declared_folder_levels_are_refused_until_they_are_imported():
+    write("{p}/{c}/{z}.png")
+    Path("s.yaml").write_text(REST + "data: {use: images, path: data, folders: patient/class}")
+    with pytest.raises(ScenarioError, match="p2pftl import"):
+        list_samples()
+    invoke("import", "s.yaml")
+    catalogue = list_samples()
+    assert catalogue.classes == ("ill", "well")
+    assert len({sample.patient for sample in catalogue.samples}) == 12

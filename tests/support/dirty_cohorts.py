@@ -127,8 +127,8 @@ def write_cohort(folder: Path, layout: str, scans: Sequence[Scan]) -> dict[str, 
         )
         return {"use": use, "path": str(folder / "a.npz"), "size": 16, "classes": ["a", "b"]}
     files = [_write_scan(folder, layout, one) for one in scans]
-    if layout.endswith("folders"):
-        return data | {"folders": "class/patient" if layout == "patient folders" else "class"}
+    if layout == "class folders":
+        return data
     if use == "coco_boxes":
         _write_coco(folder / "boxes.json", files, scans)
         return data | {"size": 64, "annotations": str(folder / "boxes.json")}
@@ -155,6 +155,10 @@ def _list_lines(
         if layout == "dicom boxes":
             if scan.label == "a":
                 yield {"file": file, "left": 2, "top": 2, "right": 9, "bottom": 9}
+        elif layout == "patient folders":
+            if scan.patient:
+                place = Path(file).parent
+                yield {"file": str(place), "label": place.parent.name, "patient": place.name}
         elif layout == "masked volumes":
             yield {"image": file, "mask": "mask.nii", "patient": scan.patient, "split": scan.split}
         elif layout == "dicom accessions":

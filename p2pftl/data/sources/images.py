@@ -21,7 +21,7 @@ from p2pftl.data.archives import (
     open_file,
 )
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.class_folders import FolderLevels, read_class_folders
+from p2pftl.data.class_folders import read_class_folders
 from p2pftl.data.cohort import (
     Cohort,
     DataSource,
@@ -96,8 +96,6 @@ class Images(FileSource):
             share one label if they are in the same listed folder, or have the same value in a
             column `study`.
         size: side length in pixels to which the images are resampled
-        folders: meaning of the folder levels under `path`, not counting train, val and test. null
-            means `class`, but stops if the folder also has a table or masks that would be ignored.
         classes: class names in label order
         targets: numeric manifest columns to predict instead of `label`: 0 or 1 for `task:
             multilabel`, any number for `task: regression`. An empty cell is an unknown value.
@@ -125,7 +123,6 @@ class Images(FileSource):
     path: str | None = None
     manifest: str | None = None
     size: Annotated[int, Interval(ge=16, le=1024)] = 128
-    folders: FolderLevels | None = None
     classes: tuple[str, ...] | None = None
     targets: tuple[str, ...] = ()
     block: Annotated[int, Ge(1)] | None = None
@@ -281,8 +278,8 @@ class Images(FileSource):
             files = self.list_files(root)
             _check_other_files(files, root, notes)
             classes = self.get_declared_classes()
-            manifest = read_class_folders(self._root, files, self.folders, classes, notes)
-            return _list_table_images(manifest, self, WarningCollector()), manifest
+            manifest = read_class_folders(self._root, files, classes, notes)
+            return {row: row for row in manifest.rows}, manifest
         table = read_table(self.manifest, allow_ragged=True)
         manifest = parse_manifest(
             table,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -45,7 +45,6 @@ from p2pftl.data.volumes.case_reader import (
 from p2pftl.data.volumes.cases import (
     Case,
     CaseList,
-    check_has_mask,
     list_cases,
 )
 from p2pftl.data.volumes.cohort import Nesting, VolumeCohort
@@ -106,16 +105,14 @@ class Volumes(VolumeSource):
     unknown, not background.
 
     Attributes:
-        path: the folder to which the files of `manifest` are relative. Without `manifest`, it has
-            one subfolder per patient (holding the volume and its masks), or nnU-Net's layout with
-            dataset.json.
+        path: the folder to which the files of `manifest` are relative
         manifest: CSV table `file,mask[,patient][,site][,split][,structures]`, as `p2pftl new`
             writes it. It can also be given as `path`, if its files are relative to its folder.
         structures: maps each structure to a regular expression. The expression must match the whole
             name of an RTSTRUCT region, a DICOM SEG segment or a mask file, or a label's name or
-            number. Structures may overlap. By default, the nnU-Net labels are used.
+            number. Structures may overlap.
         complete: structures that were checked in every patient, so that a missing mask means that
-            the structure is absent. nnU-Net labels are always complete.
+            the structure is absent. Those in a table's column `mask_values` always are.
         nested: maps a structure to all structures inside it, whose predictions also count for it.
             null finds them in the masks, or assumes none with `privacy`.
         automatic_masks: whether to also train on regions that an RTSTRUCT or SEG marks as
@@ -128,8 +125,7 @@ class Volumes(VolumeSource):
             1 pixel for pictures, which [1, 2, 2] halves.
         window: intensity window as (centre, width). null means [40, 400] HU, or the grey values
             from 0 to 255 for pictures.
-        sites: the sites whose cases are used, for a table or TotalSegmentator. If empty, all sites
-            are used.
+        sites: the sites whose cases are used. If empty, all sites are used.
         is_resampled: False only in the copy that `keep_originals` yields
     """
 
@@ -194,8 +190,8 @@ class Volumes(VolumeSource):
         return replace(catalogue, samples=tuple(replace(one, nested=nested) for one in cases))
 
     def _list_volumes(self, listing: CaseList, finder: VolumeFinder) -> Listing:
-        patterns = self._choose_patterns(listing)
-        reader = CaseReader(patterns, listing.labels, self.automatic_masks)
+        patterns = self._choose_patterns()
+        reader = CaseReader(patterns, self.automatic_masks)
         decoder = CaseDecoder(reader, self._spacing, self._window, self.open_cache())
         finder.unit = "images" if self.pictures else "volumes"
         cases = self._index_cases(listing, decoder, finder)
@@ -217,7 +213,7 @@ class Volumes(VolumeSource):
         )
         if self.pictures:
             self._check_grey_range(cases)
-        style = declare_mask_style(patterns, listing.labels)
+        style = declare_mask_style(patterns)
         if not self.independent_patients:  # with privacy, the card must not depend on any mask
             style = _observe_mask_style(cases, style)
         facts = {"masks": style, "nested": nested or None, "channel": listing.channel}
@@ -266,9 +262,7 @@ class Volumes(VolumeSource):
         """
         cases = cast("Sequence[_CaseSample]", samples)
         if not cases:
-            names = tuple(
-                self.structures or self._choose_patterns(self._list_cases(WarningCollector()))
-            )
+            names = tuple(self.structures)
             return VolumeCohort(
                 [], [], np.ones((0, len(names)), bool), self._spacing, self._window, names
             )
@@ -357,10 +351,8 @@ class Volumes(VolumeSource):
         )
 
     def _list_cases(self, notes: WarningCollector) -> CaseList:
-        if self.pictures:
-            listing = list_picture_cases(self.path, self.manifest, notes)
-        else:
-            listing = list_cases(self.path, self.manifest, notes, self.open_cache().is_visible)
+        read_cases = list_picture_cases if self.pictures else list_cases
+        listing = read_cases(self.path, self.manifest, notes)
         if self.manifest:
             listed = [path for case in listing.cases for path in (case.image, *case.masks)]
             listed += [fault.file for fault in (*notes.faults, *notes.skipped) if fault.file]
@@ -384,22 +376,20 @@ class Volumes(VolumeSource):
         for index, case in enumerate(listing.cases):
             with finder.notes.skip_on_error("cases", file=case.image):
                 _check_names(case, tuple(decoder.reader.patterns))
-                if listing.labels:  # a wrong path in a table is E301
-                    check_has_mask(case)
                 if files := find_files(case, finder):
                     found.append((index, case, files))
         volumes = [files for _, _, files in found]
         decoded = finder.cache.decode_and_index(
             decoder if self.is_resampled else decoder.reader, volumes
         )
-        # A structure is known in a case if it has a mask there or is declared complete.
-        complete = {*self.complete, *_find_complete(listing, decoder.reader.patterns)}
         cases: dict[int, _ListedCase] = {}
         results: list[VolumeMetadata | DataError] = []
         for k, ((index, case, files), facts) in enumerate(zip(found, decoded, strict=True)):
             if isinstance(facts, DataError):
                 results.append(facts)
                 continue
+            # A structure is known in a case if it has a mask there or is declared complete.
+            complete = {*self.complete, *_find_listed_structures(case, self.structures)}
             # A structure with only an automatic mask is present, so it must not count as absent.
             automatic = facts.account.get(VoxelOutcome.AUTOMATIC.name, {})
             known = {*facts.boxes, *complete.difference(automatic)}
@@ -421,7 +411,7 @@ class Volumes(VolumeSource):
         )
         return [cases[k] for k in used]
 
-    def _choose_patterns(self, listing: CaseList) -> dict[str, str]:
+    def _choose_patterns(self) -> dict[str, str]:
         """Return the regular expression that matches each structure's mask names.
 
         Raises:
@@ -429,7 +419,7 @@ class Volumes(VolumeSource):
         """
         problem = ""
         fix = ""
-        texts = self.structures or {name: re.escape(name) for name in listing.labels}
+        texts = self.structures
         for name, text in texts.items():
             try:
                 re.compile(text)
@@ -489,10 +479,10 @@ def _take_most_common(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
     return dict(pair for pair, _ in reversed(Counter(pairs).most_common()))
 
 
-def _find_complete(listing: CaseList, patterns: Mapping[str, str]) -> set[str]:
-    """Return the structures that a fully annotated data set declares, by name or by mask value."""
-    values = [str(value) for own in listing.labels.values() for value in own]
-    return _match_labels(patterns, [*listing.labels, *values])
+def _find_listed_structures(case: Case, patterns: Mapping[str, str]) -> set[str]:
+    """Return the structures that a case's `mask_values` lists, by name or by value."""
+    labels = [str(label) for entry in case.mask_values for label in entry]
+    return {name for name in patterns for label in labels if re.fullmatch(patterns[name], label)}
 
 
 def _find_nesting(cases: Sequence[_ListedCase], names: Sequence[str]) -> dict[str, list[str]]:
@@ -512,11 +502,6 @@ def _find_nesting(cases: Sequence[_ListedCase], names: Sequence[str]) -> dict[st
         if count >= NESTED_SHARE * size:
             nested.setdefault(outer, []).append(inner)
     return nested
-
-
-def _match_labels(patterns: Mapping[str, str], labels: Collection[str]) -> set[str]:
-    """Return the structures whose pattern matches any of the names in `labels`."""
-    return {name for name in patterns for label in labels if re.fullmatch(patterns[name], label)}
 
 
 def _make_no_structure_error(where: str) -> DataError:

@@ -17,7 +17,7 @@ from p2pftl.data.cache.decode_cache import DecodeCache, DecodedItem
 from p2pftl.data.cohort import Window
 from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.volumes.accounts import Account, VoxelOutcome
-from p2pftl.data.volumes.cases import NNUNET_FILE, Case, make_missing_mask_error
+from p2pftl.data.volumes.cases import Case, make_missing_mask_error
 from p2pftl.data.volumes.cohort import OriginalMasks
 from p2pftl.data.volumes.dicom_masks import (
     check_mask_references_series,
@@ -109,6 +109,7 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
         channel=case.channel,
         masks=mask_files,
         structures=case.structures,
+        mask_values=case.mask_values,
         mask_places=tuple(places[path] for path in mask_files),
     )
 
@@ -125,6 +126,7 @@ def find_picture_files(case: Case, finder: VolumeFinder) -> VolumeFiles:
         case.image,
         masks=dict.fromkeys(names, PICTURE),
         structures=case.structures,
+        mask_values=case.mask_values,
         mask_places=tuple(range(len(names))),
         mask_names=tuple(names.values()),
         row=case.row,
@@ -166,12 +168,10 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
 
     Attributes:
         patterns: regular expression for the mask names of each structure, in label order
-        labels: values in the label maps for each label name, or empty if values have no names
         automatic_masks: whether to use automatically generated masks, see `mask_choice`
     """
 
     patterns: Mapping[str, str]
-    labels: Mapping[str, tuple[int, ...]]
     automatic_masks: bool
     types: ClassVar[tuple[type, ...]] = (CaseMetadata, VolumeMetadata, Geometry, Grid)
     is_temporary: ClassVar[bool] = True
@@ -207,8 +207,10 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
 
     def read_masks(self, item: VolumeFiles, geometry: Geometry) -> FoundStructures:
         """Read all mask files of a case onto the voxel grid of its volume."""
-        found = FoundStructures(self.patterns, geometry.shape, item.where)
-        has_numbers = len(item.masks) == 1 or bool(_match_numbers(found))
+        found = FoundStructures(
+            self.patterns, geometry.shape, item.where, mask_values=item.mask_values
+        )
+        has_numbers = len(item.masks) == 1 or bool(item.mask_values or _match_numbers(found))
         # Read label maps at once. DICOM masks are collected, then read in order of precedence.
         places = {}
         for (path, kind), place in zip(item.masks.items(), item.mask_places, strict=True):
@@ -247,7 +249,7 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
         """
         stem = get_stem(path)  # a numeric file name is a patient number, not a label value
         by_file = []
-        if not (self.labels or stem.isdigit()):
+        if not (found.mask_values or stem.isdigit()):
             by_file = found.match_mask_name(stem) or found.match_mask_name(name_mask_file(path))
         if not (by_file or has_numbers or stem.lower().endswith(".seg")):
             found.count_outcome(VoxelOutcome.UNMATCHED, [""])
@@ -260,10 +262,10 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
         self, path: Path, name: str, item: VolumeFiles, found: FoundStructures
     ) -> None:
         """Add a mask picture to `found`: as the structure `name`, or else as a label map."""
-        by_file = found.match_mask_name(name) if name and not self.labels else []
+        by_file = found.match_mask_name(name) if name and not found.mask_values else []
         declared = list_written_labels(self.patterns.values())
         numbered = _match_numbers(found)
-        if not (by_file or numbered or self.labels):
+        if not (by_file or numbered or found.mask_values):
             found.count_outcome(VoxelOutcome.UNMATCHED, [""])
             return
         mask = read_picture_mask(path, item.row, item.where, () if by_file else declared)
@@ -295,7 +297,7 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
         for value, region in regions.items():
             if by_file:
                 structures = by_file if value > 0 else []
-            elif value in names and not self.labels:
+            elif value in names and not found.mask_values:
                 structures = found.match_mask_name(names[value]) or self._match_value(value, found)
             else:
                 structures = self._match_value(value, found)
@@ -315,19 +317,19 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
         """Return the structures that a value of a label map belongs to.
 
         Raises:
-            DataError: E333 if `labels` is given and does not list the value
+            DataError: E333 if the table lists the values, but not this one
         """
-        names = [name for name, values in self.labels.items() if value in values]
-        if self.labels and not names:
+        names = [name for number, name in found.mask_values if number == value]
+        if found.mask_values and not names:
             raise DataError(
                 codes.INVALID_LABEL,
-                f"the label map has the value {value}, which {NNUNET_FILE} does not list",
+                f"the label map has the value {value}, which mask_values does not list",
                 where=found.where,
-                fix=f"correct the label map, or add the label to {NNUNET_FILE}",
+                fix="correct the label map, or add the value to that column of the table",
             )
-        return list(
-            {own: 0 for name in names or [str(value)] for own in found.match_mask_name(name)}
-        )
+        # A name such as "2" must not be taken for another value.
+        names = [str(value), *(name for name in names if not name.isdigit())]
+        return list({own: 0 for name in names for own in found.match_mask_name(name)})
 
 
 @dataclass(frozen=True)

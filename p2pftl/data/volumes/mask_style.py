@@ -1,6 +1,5 @@
 """Describe how the training masks were stored, so that predictions can be stored alike."""
 
-import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Literal, get_args
@@ -35,20 +34,16 @@ class MaskStyle(TypedDict, total=False):
     separate: bool
 
 
-def declare_mask_style(
-    patterns: Mapping[str, str], labels: Mapping[str, Sequence[int]]
-) -> MaskStyle:
-    """Return what the scenario and nnU-Net's list of labels say about the masks.
+def declare_mask_style(patterns: Mapping[str, str]) -> MaskStyle:
+    """Return what the scenario says about the masks.
 
     A structure with several values gets the first that the fewest others have. With liver 1 or 2
     and tumour 2, the liver therefore gets 1.
     """
-    options = {}
-    for name, pattern in patterns.items():
-        named = [
-            value for label in labels if re.fullmatch(pattern, label) for value in labels[label]
-        ]
-        options[name] = named or [*map(parse_label, list_written_labels([pattern]))]
+    options = {
+        name: [*map(parse_label, list_written_labels([pattern]))]
+        for name, pattern in patterns.items()
+    }
     counts = Counter(value for own in options.values() for value in own)
     return {
         "labels": {name: min(own, key=counts.__getitem__) for name, own in options.items() if own},

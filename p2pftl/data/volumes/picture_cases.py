@@ -12,7 +12,6 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.findings import (
     DataWarning,
     WarningCollector,
-    make_import_error,
 )
 from p2pftl.data.npz_file import COUNT_CAP, is_npz, read_array, read_array_shapes
 from p2pftl.data.path_names import (
@@ -21,11 +20,9 @@ from p2pftl.data.path_names import (
     find_matching_word,
     normalise_path,
 )
-from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.data.volumes.cases import (
     Case,
     CaseList,
-    is_nnunet_folder,
     list_cases,
     make_missing_mask_error,
 )
@@ -49,16 +46,13 @@ def list_picture_cases(path: str, table: str | None, notes: WarningCollector) ->
     root = normalise_path(path)
     if is_npz(root):
         listing = _choose_training_part(list_archive_cases(root, path, notes))
-    elif table or root.suffix.lower() in TABLE_SUFFIXES or is_nnunet_folder(root):
+    else:
         listing = list_cases(path, table, notes)
         cases: list[Case] = []
         for case in listing.cases:
             with notes.skip_on_error("cases", file=case.image):
                 cases += expand_archive(case, listing.names_patients, notes)
-        findings = tuple(one for one in listing.findings if one.code != codes.NOT_HOUNSFIELD)
-        listing = replace(listing, cases=tuple(cases), findings=findings)
-    else:
-        raise make_import_error("no table pairs the pictures with their masks", path)
+        listing = replace(listing, cases=tuple(cases))
     if not listing.cases:
         fix = "name the arrays of an .npz file train_images and train_masks"
         raise notes.make_no_usable_data_error("picture with a mask", path, fix)

@@ -26,6 +26,7 @@ class FoundStructures:
         palette: the colour 0xRRGGBB of each value, if the masks have a palette
         has_colours: whether the values are themselves colours
         has_separate_files: whether structures have mask files of their own
+        mask_values: see `VolumeFiles`
     """
 
     patterns: Mapping[str, str]
@@ -37,6 +38,7 @@ class FoundStructures:
     palette: dict[int, int] = field(default_factory=dict)
     has_colours: bool = False
     has_separate_files: bool = False
+    mask_values: Sequence[tuple[int, str]] = ()
 
     def match_mask_name(self, name: str) -> list[str]:
         """Return the structures whose pattern matches a mask name."""

@@ -57,6 +57,7 @@ class VolumeFiles:
         mask_places: for each mask, the position of its file or folder in the user's list
         mask_names: for each mask of a picture, the structure that its path names, or ""
         row: the place of a picture in an .npz file
+        mask_values: each value of the label maps with its names, if the table lists them
     """
 
     where: str
@@ -68,6 +69,7 @@ class VolumeFiles:
     mask_places: tuple[int, ...] = ()
     mask_names: tuple[str, ...] = field(default=(), repr=False)
     row: ArrayRow | None = None
+    mask_values: tuple[tuple[int, str], ...] = ()
 
     @property
     def is_picture(self) -> bool:
@@ -97,7 +99,15 @@ class VolumeDecoder(PixelDecoder[VolumeFiles, Facts]):
     def describe_item(self, item: VolumeFiles) -> str:
         frames = [frame for _, frame in item.slices]
         return repr(
-            (frames, item.channel, item.structures, item.mask_places, item.mask_names, item.row)
+            (
+                frames,
+                item.channel,
+                item.structures,
+                item.mask_places,
+                item.mask_names,
+                item.row,
+                item.mask_values,
+            )
         )
 
     def estimate_memory(self, item: VolumeFiles) -> int:

@@ -43,7 +43,7 @@ _ORDERING_DATA: dict[type, str] = {
     LabelledVolumes: f"NIfTI or {_HEADERS}; {_TABLE}",
     Volumes: (
         f"NIfTI or {_HEADERS}; names of files, folders and arrays; a table's columns image, mask,"
-        " patient, site, split and structures; dataset.json or meta.csv"
+        " patient, site, split, structures and mask_values"
     ),
     DicomBoxes: _HEADERS,
     CocoBoxes: f"names of files and folders; the images in your annotation files; {_TABLE}",

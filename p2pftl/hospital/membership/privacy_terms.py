@@ -81,8 +81,7 @@ def describe_privacy(scenario: Mapping[str, Any], site: Site) -> str:
 def _name_unit(data: Mapping[str, Any], twin: SiteTwin) -> str:
     """Return a twin's effective privacy unit (patient or image) from its settings."""
     use = data.get("use")
-    has_patient_folders = not twin.manifest and "patient" in str(data.get("folders"))
-    if has_patient_folders or use not in ("images", "npz", "coco_boxes"):
+    if use not in ("images", "npz", "coco_boxes"):
         return "patient"
     if twin.manifest or use == "coco_boxes":
         return "named patient, or per image if the data name none"

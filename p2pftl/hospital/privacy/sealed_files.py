@@ -32,7 +32,6 @@ from p2pftl.data.cohort import Catalogue, DataSource
 from p2pftl.data.files import is_text_file
 from p2pftl.data.manifest import list_table_paths, read_json
 from p2pftl.data.tables import TABLE_SUFFIXES, read_table_text
-from p2pftl.data.volumes.cases import NNUNET_FILE
 from p2pftl.hospital.holdout import list_site_samples
 from p2pftl.hospital.membership.decisions import DecisionStore, SealedFiles
 from p2pftl.hospital.membership.site import Site, SiteTwin
@@ -77,8 +76,8 @@ def list_sealed_input(source: DataSource, seed: int, site: Site, name: str) -> C
     hidden = {
         key for key in files if not _is_unchanged(secret, key, files[key], sealed.paths[name])
     }
-    for key in hidden & {f"path/{NNUNET_FILE}", "path/."}:  # the latter is an .npz archive
-        raise _make_changed_error("a file that all patients share", str(files[key]))
+    if "path/." in hidden:  # an .npz archive
+        raise _make_changed_error("a file that all patients share", str(files["path/."]))
     visible = frozenset(os.path.abspath(files[key]) for key in files.keys() - hidden)
     settings: dict[str, Any] = {"visible_files": visible}
     if source.colour is None:  # the cohort was sealed as grey, whichever images remain

@@ -9,12 +9,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pftl.data.class_folders import FolderLevels
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.grouping import collect_values
 from p2pftl.data.path_names import SITE_WORD, UNLABELLED_NAME, FolderNames, find_matching_word
 from p2pftl.importing.layouts.image_folder import ImageFolder, count_wrapper_folders
 from p2pftl.importing.layouts.names import is_image_folder_name
+from p2pftl.importing.options import FolderLevels
 
 MAX_CLASSES = 20  # more folders than this may be patients
 FEW_CLASSES = 4  # more folders than this may be patients, unless most are large

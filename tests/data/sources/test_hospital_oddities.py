@@ -39,6 +39,7 @@ from tests.support.data.dicom_folders import (
 from tests.support.data.drawn_case import write_contours
 from tests.support.data.hospital import draw_slice, make_slice, save, write_studies
 from tests.support.data.image_folders import folder, levels
+from tests.support.data.imports import list_patient_folders
 from tests.support.data.wording import list_counts
 from tests.support.runs import run_locally, write_scenario
 
@@ -203,7 +204,7 @@ def test_antonym_class_labels_are_not_flagged_as_typos(pair: tuple[str, str]) ->
 def write_masked_studies(root: Path) -> Volumes:
     for study in write_studies(root, 3, slices=4).iterdir():
         write_contours(study / "rs.dcm", {"liver": []})
-    return Volumes(str(root), structures={"liver": "liver"}, complete=("liver",))
+    return list_patient_folders(root, structures={"liver": "liver"}, complete=("liver",))
 
 
 def test_a_patient_without_a_usable_series_can_be_skipped(tmp_path: Path) -> None:

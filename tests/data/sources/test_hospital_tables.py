@@ -12,7 +12,9 @@ from PIL import Image
 from p2pftl.data.class_names import unify_spellings
 from p2pftl.data.manifest import read_manifest
 from p2pftl.data.sources.images import Images
+from p2pftl.importing.options import ImportOptions
 from tests.support.data.image_folders import catch_image_error, folder, levels, table
+from tests.support.data.imports import import_source
 from tests.support.data.wording import has_parts, list_counts
 
 
@@ -66,15 +68,11 @@ def test_similar_class_spellings_across_sites_warn_but_are_not_merged(
     assert [all(name in f.problem for name in labels) for f in findings] == [True] * is_noted
 
 
-def test_site_class_folders_may_be_empty_or_differ_in_case(tmp_path: Path) -> None:
+def test_site_class_folders_may_be_missing_or_differ_in_case(tmp_path: Path) -> None:
     folder(tmp_path / "north", 2, ("lesion", "normal"))
     (tmp_path / "south" / "Normal").mkdir(parents=True)
     Image.fromarray(levels(7)).save(tmp_path / "south" / "Normal" / "1.png")
-    source = Images(str(tmp_path), folders="scanner/class")
-    assert "empty" in catch_image_error(lambda: source.list_samples({}, 0), "E303").fix
-    (tmp_path / "south" / "leasion").mkdir()
-    assert "leasion" in catch_image_error(lambda: source.list_samples({}, 0), "E303").problem
-    (tmp_path / "south" / "leasion").rename(tmp_path / "south" / "lesion")
+    source = import_source(tmp_path, ImportOptions(folders="scanner/class"))
     assert source.list_samples({}, 0).classes == ("lesion", "normal")
 
 

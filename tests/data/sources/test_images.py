@@ -19,7 +19,9 @@ from p2pftl.data.image_file import PictureDecoder
 from p2pftl.data.manifest import read_manifest
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.whole_study import list_whole_study
+from p2pftl.importing.options import ImportOptions
 from tests.support.data.image_folders import catch_image_error, folder, levels, table
+from tests.support.data.imports import import_source
 from tests.support.data.wording import has_parts, list_counts
 
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))
@@ -136,14 +138,12 @@ def test_image_source_reads_scanner_and_class_from_nested_folders(tmp_path: Path
         folder(tmp_path / "d" / scanner, 2)
     for i, path in enumerate(sorted((tmp_path / "d" / "GE").rglob("*.png"))):
         Image.fromarray(levels(900 + i)).save(path)
-    catalogue = Images(str(tmp_path / "d"), folders="scanner/class").list_samples({}, 0)
+    catalogue = import_source(tmp_path / "d", ImportOptions(folders="scanner/class")).list_samples(
+        {}, 0
+    )
     assert Counter((s.scanner, catalogue.classes[s.label]) for s in catalogue.samples) == {
         ("GE", "a"): 2, ("GE", "b"): 2, ("SIEMENS", "a"): 2, ("SIEMENS", "b"): 2,
     }  # fmt: skip
-    (tmp_path / "d" / "GE" / "b").rename(tmp_path / "d" / "GE" / "beta")
-    catch_image_error(
-        lambda: Images(str(tmp_path / "d"), folders="scanner/class").list_samples({}, 0), "E303"
-    )
 
 
 # --- manifests

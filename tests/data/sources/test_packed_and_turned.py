@@ -31,20 +31,20 @@ def pack(path: Path, wrapped: bool) -> Path:
 
 def read_all(source: Images) -> tuple[object, ...]:
     catalogue = source.list_samples({}, 0)
-    rows = [(sample.label, sample.scanner, sample.patient) for sample in catalogue.samples]
+    rows = [(sample.label, sample.split, sample.patient) for sample in catalogue.samples]
     return catalogue.classes, catalogue.notes, rows, source.read(catalogue.samples).pixels.tolist()
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
-@pytest.mark.parametrize("packed", ["all", "all/north", "all/north/a"])
+@pytest.mark.parametrize("packed", ["all", "all/train", "all/train/a"])
 def test_zipped_image_folder_reads_same_as_unzipped(
     tmp_path: Path, packed: str, wrapped: bool
 ) -> None:
-    folder(tmp_path / "all/north", 2)
-    folder(tmp_path / "all/south", 2, ("a",))
-    (tmp_path / "all/south/b").mkdir()
-    (tmp_path / "all/north/a/more.tar").touch()
-    source = Images(str(tmp_path / "all"), size=16, folders="scanner/class")
+    folder(tmp_path / "all/train", 2)
+    folder(tmp_path / "all/test", 2, ("a",))
+    (tmp_path / "all/test/b").mkdir()
+    (tmp_path / "all/train/a/more.tar").touch()
+    source = Images(str(tmp_path / "all"), size=16, broken="skip")
     before = read_all(source)
     assert "archives" in str(before[1])
     archive = pack(tmp_path / packed, wrapped)

@@ -25,13 +25,17 @@ from tests.support.data.ct_volume import (
     write_series,
 )
 from tests.support.data.example_volume import HU, MASK, SPACING
+from tests.support.data.imports import import_source, list_patient_folders
 
 NAMES = {"liver": "(?i)liver.*", "tumour": "GTV.*"}
 NUMBERS = {"liver": "1", "tumour": "2"}
 
 
 def read(folder: Path, structures: dict[str, str] = NAMES, **keys: Any) -> VolumeCohort:
-    source = Volumes(str(folder), structures=structures, **{"spacing": SPACING, **keys})
+    keys = {"structures": structures, "spacing": SPACING, **keys}
+    source = (
+        list_patient_folders(folder, **keys) if folder.is_dir() else Volumes(str(folder), **keys)
+    )
     return source.read(source.list_samples({}, 0).samples)
 
 
@@ -108,33 +112,37 @@ def test_structure_without_mask_is_unlabelled_unless_declared_complete(tmp_path:
     assert read(tmp_path, NUMBERS).contoured.tolist() == [[True, False]]
     assert read(tmp_path, NUMBERS, complete=("tumour",)).contoured.all()
     assert read(tmp_path, {"spleen": "7"}, complete=("spleen",)).masks[0].max() == 0
-    with pytest.raises(DataError, match=r"E333 .*folder 1 of 1"):
+    with pytest.raises(DataError, match=r"E333 .*folders\.csv:2"):
         read(tmp_path, {"spleen": "7"})
 
 
-def test_volumes_source_reads_nnunet_folder_layout(tmp_path: Path) -> None:
+def test_imported_nnunet_folder_keeps_its_split_and_label_names(tmp_path: Path) -> None:
+    def read_imported(**keys: Any) -> Any:
+        source = import_source(tmp_path, spacing=SPACING, complete=(), **keys)
+        return source.read(source.list_samples({}, 0).samples)
+
     for part, numbers in (("Tr", (0, 1, 2)), ("Ts", (3,))):
         for k in numbers:
             write_nifti(tmp_path / f"images{part}" / f"{SECRET}_{k}_0000.nii.gz", HU + k)
             write_nifti(tmp_path / f"labels{part}" / f"{SECRET}_{k}.nii.gz", MASK)
     file = tmp_path / "dataset.json"
     file.write_text(json.dumps({"labels": {"background": 0, "tumour": 2, "liver": 1}}))
-    samples = Volumes(str(tmp_path)).list_samples({}, 0).samples
+    samples = import_source(tmp_path).list_samples({}, 0).samples
     assert [sample.split for sample in samples] == ["", "", "", "test"]
-    cohort = read(tmp_path, {})
+    cohort = read_imported()
     assert cohort.structures == ("tumour", "liver")
     assert np.array_equal(cohort.masks[3], np.choose(MASK, (0, 2, 1)))
     write_nifti(tmp_path / "imagesTr" / f"{SECRET}_0_0001.nii.gz", HU)  # another channel
     write_nifti(tmp_path / "imagesTr" / "decathlon_7.nii.gz", HU)
     write_nifti(tmp_path / "labelsTr" / "decathlon_7.nii.gz", MASK)
-    assert len(read(tmp_path, {})) == 5
+    assert len(read_imported()) == 5
     file.write_text(json.dumps({"labels": {"0": "background", "1": "liver", "2": "cancer"}}))
-    assert read(tmp_path, {"organ": "liver|cancer"}).masks[0].max() == 1
+    assert read_imported(structures={"organ": "liver|cancer"}).masks[0].max() == 1
     file.write_text(json.dumps({"labels": {"background": 0, "all": [1, 2], "core": "2"}}))
-    assert read(tmp_path, {}).nested == {"all": ["core"]}
+    assert read_imported().nested == {"all": ["core"]}
     file.write_text(json.dumps({"labels": {"background": 0, "all": [1, 2], "ignore": 3}}))
     with pytest.raises(DataError, match="E334"):
-        read(tmp_path, {})
+        read_imported()
 
 
 def write_table(folder: Path) -> Path:
@@ -231,7 +239,7 @@ def damage_volume(folder: Path) -> None:
         (add_volume, "E341"),
         (leave_mask_out, "E343"),
         (damage_volume, "E330"),
-        (lambda folder: None, "E301"),
+        (lambda folder: None, "E334"),
     ],
 )
 def test_invalid_volume_or_mask_is_rejected_without_leaking_patient_name(
@@ -270,7 +278,7 @@ def test_volumes_source_rejects_invalid_structures_setting(
 ) -> None:
     write_files(tmp_path)
     with pytest.raises(DataError, match=r"E333 data\.structures") as refused:
-        Volumes(str(tmp_path), **{"structures": NAMES, **keys}).list_samples({}, 0)
+        list_patient_folders(tmp_path, **{"structures": NAMES, **keys}).list_samples({}, 0)
     assert problem in str(refused.value)
 
 

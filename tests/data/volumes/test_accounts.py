@@ -15,9 +15,10 @@ import pytest
 from pydicom import dcmread
 
 from p2pftl.core.errors import DataError
-from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes import case_reader
 from p2pftl.data.volumes.accounts import VoxelOutcome
+from p2pftl.importing.options import ImportOptions
+from p2pftl.importing.recognition import import_folder
 from p2pftl.learning.tasks.segmentation.metrics import compute_segmentation_metrics
 from tests.support.data.drawn_case import (
     Contour,
@@ -29,6 +30,7 @@ from tests.support.data.drawn_case import (
     write_segments,
     write_slices,
 )
+from tests.support.data.imports import import_source, list_patient_folders, write_folder_table
 
 SHAPE = (8, 16, 16)
 LABELS = np.zeros(SHAPE, np.uint8)
@@ -48,7 +50,11 @@ class Read:
     """The notes and the volumes of a folder."""
 
     def __init__(self, folder: Path, structures: dict[str, str], **keys: Any) -> None:
-        source = Volumes(str(folder), structures=structures, **keys)
+        if (folder / "dataset.json").exists():
+            source = import_source(folder, complete=(), **keys)
+            source = replace(source, structures=structures or source.structures)
+        else:
+            source = list_patient_folders(folder, structures=structures, **keys)
         self.catalogue = source.list_samples({}, 0)
         self.cohort = source.read(self.catalogue.samples)
 
@@ -107,7 +113,7 @@ def test_structure_missing_from_nnunet_label_map_counts_as_absent(tmp_path: Path
 
 def test_nnunet_label_value_missing_from_dataset_json_is_rejected(tmp_path: Path) -> None:
     write_nnunet(tmp_path, LABELS, np.where(LESION, 17, LABELS))
-    with pytest.raises(DataError, match=r"E333 .*\b17\b.*dataset\.json"):
+    with pytest.raises(DataError, match=r"E333 .*\b17\b.*mask_values"):
         Read(tmp_path, {})
     read = Read(tmp_path, {}, broken="skip")
     assert len(read.cohort) == 1
@@ -196,9 +202,10 @@ def test_structure_nesting_is_inferred_per_dataset_not_per_patient(tmp_path: Pat
 
 def test_private_nesting_follows_only_the_settings(tmp_path: Path) -> None:
     write_case(tmp_path, 0, organ=ORGAN)
-    source = Volumes(str(tmp_path), structures=NAMES, independent_patients=True)
+    source = list_patient_folders(tmp_path, structures=NAMES, independent_patients=True)
     without = source.list_samples({}, 0).input_facts
     write_case(tmp_path, 1, organ=ORGAN, lesion=LESION)
+    write_folder_table(tmp_path)
     catalogue = source.list_samples({}, 0)
     assert catalogue.input_facts == without
     assert any("data.nested" in note for note in catalogue.notes)
@@ -219,7 +226,9 @@ def test_nnunet_reader_accepts_numbered_case_names_and_reports_orphan_labels(
     (tmp_path / "imagesTr/Thumbs.db").touch()
     read = Read(tmp_path, {})
     assert len(read.cohort) == 3
-    assert [note[:11] for note in read.catalogue.notes] == ["E341 1 of 4", "E306 no pat"]
+    assert [*import_folder(tmp_path, ImportOptions()).left_out] == [
+        tmp_path / "labelsTr/amos_0003.nii.gz"
+    ]
 
 
 def test_reoriented_duplicate_volume_counts_as_same_patient(tmp_path: Path) -> None:
@@ -266,7 +275,7 @@ def test_nodule_lost_in_resampling_is_scored_as_missed(tmp_path: Path) -> None:
 def test_structure_excluded_by_manifest_does_not_overwrite_other_labels(tmp_path: Path) -> None:
     write_case(tmp_path, organ=ORGAN, lesion=LESION)
     (tmp_path / "cases.csv").write_text("image,mask,structures\n0,0,organ")
-    read = Read(tmp_path / "cases.csv", NAMES)
+    read = Read(tmp_path, NAMES, manifest=str(tmp_path / "cases.csv"))
     assert np.array_equal(read.cohort.masks[0], ORGAN)
     assert read.note(VoxelOutcome.UNCHECKED) == "lesion 18 of 18"
 
@@ -378,7 +387,7 @@ def test_cached_segmentation_case_is_not_decoded_again(
 
 def test_volumes_source_rejects_mask_changed_after_listing(tmp_path: Path) -> None:
     write_case(tmp_path, labels=LABELS)
-    source = Volumes(str(tmp_path), structures=NUMBERS)
+    source = list_patient_folders(tmp_path, structures=NUMBERS)
     samples = source.list_samples({}, 0).samples
     write_case(tmp_path, labels=LABELS // 2)
     with pytest.raises(DataError, match="E341"):

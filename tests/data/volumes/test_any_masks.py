@@ -12,7 +12,6 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.accounts import LOSSES, VoxelOutcome
 from p2pftl.data.volumes.case_reader import CaseDecoder, CaseReader, find_case_files
 from p2pftl.data.volumes.cases import list_cases
@@ -20,6 +19,7 @@ from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.learning.tasks.segmentation.metrics import compute_segmentation_metrics
 from tests.support.data import drawn_case
 from tests.support.data.drawn_case import Layout
+from tests.support.data.imports import list_patient_folders, write_folder_table
 
 FORMATS = ("label map", "files", "RTSTRUCT", "SEG")
 BACKGROUND, STEP = -100, 50  # HU; structure k has BACKGROUND + k STEP
@@ -89,7 +89,7 @@ def check_scores(drawing: Drawing, root: Path) -> None:
     """Check that an answer which is read off the image scores 1, and an empty one 0."""
     patterns = drawing.write(root / "patient", BACKGROUND + STEP * drawing.labels + rim(drawing))
     spacing: Any = drawing.layouts[0].spacing
-    source = Volumes(str(root), structures=patterns, spacing=spacing, cache_folder=None)
+    source = list_patient_folders(root, structures=patterns, spacing=spacing, cache_folder=None)
     cohort = source.read(source.list_samples({}, 0).samples)
     answer = ((cohort.volumes[0] - BACKGROUND) // STEP).astype(np.uint8)
     assert np.array_equal(answer, cohort.masks[0])
@@ -122,11 +122,11 @@ def check_account(drawing: Drawing, root: Path) -> None:
     hu[:, 0] = -1000
     patterns = drawing.write(root / "patient", hu)
     finder = VolumeFinder("refuse")
-    files = find_case_files(list_cases(str(root), None, finder.notes).cases[0], finder)
-    assert files
-    decoder = CaseDecoder(
-        CaseReader(patterns, {}, automatic_masks=False), drawing.spacing, (40, 400)
+    files = find_case_files(
+        list_cases(str(root), write_folder_table(root), finder.notes).cases[0], finder
     )
+    assert files
+    decoder = CaseDecoder(CaseReader(patterns, automatic_masks=False), drawing.spacing, (40, 400))
     decoded = decoder.decode(files)
     original = decoder.get_original_masks(decoded, patterns)
     truth, restored = (

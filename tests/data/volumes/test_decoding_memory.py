@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 
 from p2pftl.data.cache import decode_cache, workers
-from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.case_reader import CaseReader
 from p2pftl.data.volumes.volume_reader import BYTES_PER_VOXEL, VolumeFiles
 from tests.support.data.ct_volume import make_volume, write_nifti, write_series
+from tests.support.data.imports import list_patient_folders
 from tests.support.data.mask_pictures import write_volume
 
-READER = CaseReader({}, {}, automatic_masks=False)
+READER = CaseReader({}, automatic_masks=False)
 
 
 @pytest.mark.parametrize(("room", "expected"), [(0, 1), (1.99, 1), (2, 2), (3.5, 3), (100, 4)])
@@ -37,7 +37,7 @@ def test_only_as_many_workers_start_as_can_hold_the_largest_volume(
     monkeypatch.setattr(workers, "measure_free_memory", lambda: int(room * each))
     monkeypatch.setattr(decode_cache, "SERIAL_SECONDS", 0)
     monkeypatch.setattr(decode_cache, "BATCH_SECONDS", 0)
-    source = Volumes(str(tmp_path), structures={"liver": "1"}, cache_folder=None)
+    source = list_patient_folders(tmp_path, structures={"liver": "1"}, cache_folder=None)
     assert len(source.list_samples({}, 0).samples) == 6
     assert start_worker.call_count == expected
 

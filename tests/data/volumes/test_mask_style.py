@@ -85,6 +85,5 @@ def test_perfect_prediction_equals_the_mask_volume(tmp_path: Path, image: str, m
 
 
 def test_nested_nnunet_regions_get_their_own_values() -> None:
-    labels = {"whole": (9, 5, 2), "core": (9, 5), "enhancing": (9,)}
-    style = declare_mask_style({name: name for name in labels}, labels)
+    style = declare_mask_style({"whole": "9|5|2", "core": "9|5", "enhancing": "9"})
     assert style["labels"] == {"whole": 2, "core": 5, "enhancing": 9}

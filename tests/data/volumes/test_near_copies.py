@@ -10,10 +10,10 @@ from p2pftl.data.near_copies import find_near_copies
 from p2pftl.data.sources.copy_groups import merge_near_copies
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.npz import Npz
-from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.signature import compute_volume_signature
 from p2pftl.hospital.holdout import split_site, split_site_independently
 from tests.support.data.ct_volume import write_nifti, write_series
+from tests.support.data.imports import list_patient_folders
 
 
 def draw_patient(seed: int) -> np.ndarray:
@@ -69,7 +69,7 @@ def test_near_duplicate_segmentation_volumes_count_as_one_patient(tmp_path: Path
         write_nifti(tmp_path / f"{number}/ct.nii", hu)
         write_nifti(tmp_path / f"{number}/liver.nii", (hu > 0).astype(np.int16))
     catalogue = merge_near_copies(
-        Volumes(str(tmp_path), structures={"liver": "liver"}).list_samples({}, 0)
+        list_patient_folders(tmp_path, structures={"liver": "liver"}).list_samples({}, 0)
     )
     assert number_patients(catalogue.samples).tolist() == [0, 1, 2, 1]
 

@@ -10,27 +10,31 @@ import numpy as np
 import pytest
 
 from p2pftl.core.errors import DataError
-from p2pftl.data.sources.volumes import Volumes
+from p2pftl.importing.options import ImportOptions
+from p2pftl.importing.recognition import import_folder
 from tests.support.data.ct_volume import PIXEL_MM, SECRET, SLICE_MM, make_volume, write_nifti
+from tests.support.data.imports import import_source
 
 HU, MASK = make_volume()
 PET = (HU + 200) * 20
 
 
-def write_set(root: Path, names: list[str], key: str = "channel_names") -> Volumes:
+def write_set(root: Path, names: list[str], key: str = "channel_names") -> Path:
     """Write one case whose last channel is the CT."""
     for number, image in enumerate([PET] * (len(names) - 1) + [HU]):
         write_nifti(root / "imagesTr" / f"{SECRET}_{number:04d}.nii.gz", image)
     write_nifti(root / "labelsTr" / f"{SECRET}.nii.gz", MASK)
     content = {key: dict(enumerate(names)), "labels": {"background": 0, "liver": 1, "tumour": 2}}
     (root / "dataset.json").write_text(json.dumps(content))
-    return Volumes(str(root), spacing=(SLICE_MM, PIXEL_MM, PIXEL_MM))
+    return root
 
 
-def check_ct(source: Volumes, code: str) -> None:
+def check_ct(root: Path, code: str) -> None:
+    source = import_source(root, spacing=(SLICE_MM, PIXEL_MM, PIXEL_MM))
     catalogue = source.list_samples({}, 0)
     np.testing.assert_array_equal(source.read(catalogue.samples).volumes[0], HU)
-    assert [note[:4] for note in catalogue.notes if "channel" in note] == [code]
+    notes = import_folder(root, ImportOptions()).notes
+    assert [note.code for note in notes if "channel" in note.problem] == [code]
 
 
 @pytest.mark.parametrize(
@@ -42,12 +46,12 @@ def test_nnunet_reader_selects_ct_channel_by_name(tmp_path: Path, names: list[st
 
 
 def test_nnunet_reader_extracts_ct_channel_from_4d_file(tmp_path: Path) -> None:
-    source = write_set(tmp_path, ["PET", "CT"], "modality")
+    write_set(tmp_path, ["PET", "CT"], "modality")
     files = sorted((tmp_path / "imagesTr").iterdir())
     nibabel.save(nibabel.concat_images(files), tmp_path / "imagesTr" / f"{SECRET}.nii.gz")
     for file in files:
         file.unlink()
-    check_ct(source, "E319")
+    check_ct(tmp_path, "E319")
 
 
 def test_nnunet_single_non_ct_channel_is_read_with_warning(tmp_path: Path) -> None:
@@ -56,11 +60,11 @@ def test_nnunet_single_non_ct_channel_is_read_with_warning(tmp_path: Path) -> No
 
 def test_nnunet_multi_channel_dataset_without_ct_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"E334 .*dataset\.json"):
-        write_set(tmp_path, ["T2", "ADC"]).list_samples({}, 0)
+        import_source(write_set(tmp_path, ["T2", "ADC"]))
 
 
 def test_nnunet_case_with_missing_ct_file_is_rejected(tmp_path: Path) -> None:
-    source = write_set(tmp_path, ["PET", "CT"])
+    write_set(tmp_path, ["PET", "CT"])
     (tmp_path / "imagesTr" / f"{SECRET}_0001.nii.gz").unlink()
-    with pytest.raises(DataError, match=r"E301 .*case 1 of 1"):
-        source.list_samples({}, 0)
+    with pytest.raises(DataError, match=r"E301 .*csv:2"):
+        import_source(tmp_path).list_samples({}, 0)

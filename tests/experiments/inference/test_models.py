@@ -27,6 +27,7 @@ from tests.support.cli.app import app
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
 from tests.support.data.dicom_folders import lay_patient
 from tests.support.data.hospital import make_slice, save, write_studies
+from tests.support.data.imports import write_folder_table
 from tests.support.experiments.trained_models import describe_pictures, list_test_files, train
 
 ROOT = Path(__file__).parents[3]
@@ -139,6 +140,7 @@ def test_predicted_masks_align_with_nifti_and_dicom_input(tmp_path: Path) -> Non
         write_nifti(tmp_path / f"d/{seed}/ct.nii", hu)
         write_nifti(tmp_path / f"d/{seed}/liver.nii", np.minimum(mask, 1))
     data = {"use": "volumes", "path": tmp_path / "d", "structures": {"liver": "liver"}}
+    data["manifest"] = write_folder_table(tmp_path / "d")
     training = {"optimizer": "adam", "steps": 25}
     task = {"use": "segmentation", "patch": [16, 16]}
     run = train(

@@ -81,9 +81,7 @@ def test_multilabel_federation_rejects_setting_both_classes_and_targets(sites_fo
     assert read_error(agree(sites_folder, "north", "check")).startswith(codes.CONFLICTING_SETTINGS)
 
 
-@pytest.mark.parametrize(
-    "keys", [{"targets": ["hiv"]}, {"test": 0.8}, {"folders": "scanner/class"}], ids=str
-)
+@pytest.mark.parametrize("keys", [{"targets": ["hiv"]}, {"test": 0.8}, {"stretch": False}], ids=str)
 def test_site_rejects_data_settings_that_differ_from_consent_screen(
     sites_folder: Path, keys: dict[str, Any]
 ) -> None:

@@ -21,11 +21,11 @@ from p2pftl.data.dicom.pixels import read_hounsfield
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
-from p2pftl.data.sources.volumes import Volumes
 from p2pftl.hospital.pacs.intake.deidentify import TABLE_EDITION
 from p2pftl.hospital.pacs.intake.structure_names import clean_name
 from p2pftl.hospital.pacs.settings import ScannerRule
 from tests.support.data.hospital import make_enhanced
+from tests.support.data.imports import list_patient_folders
 from tests.support.hospital.pacs_studies import (
     ANSWERS,
     CALLER,
@@ -160,9 +160,9 @@ def test_deidentification_keeps_masks_aligned_and_removes_personal_names(
         segment.SegmentDescription = segment.TrackingID = NAME
         segment.SegmentedPropertyTypeCodeSequence[0].CodeMeaning = NAME
     mask.save_as(folder / "mask.dcm")
-    source = Volumes(str(folder.parent), structures=STRUCTURES)
+    source = list_patient_folders(folder.parent, structures=STRUCTURES)
     copies = copy_folder(folder, tmp_path / "site", source)
-    assert read_arrays(Volumes(str(copies), structures=STRUCTURES)) == read_arrays(source)
+    assert read_arrays(list_patient_folders(copies, structures=STRUCTURES)) == read_arrays(source)
     content = b"".join(path.read_bytes() for path in list_files(copies))
     assert not any(text.encode() in content for text in (NAME, PATIENT, "Erika"))
 
@@ -211,6 +211,8 @@ def test_deidentified_real_masks_load_identically_to_originals(
     (folder := tmp_path / "in" / "patient").mkdir(parents=True)
     for path in (*(REAL / "volumes" / name).glob("ct_*"), REAL / "volumes" / name / f"{mask}.dcm"):
         shutil.copy(path, folder)
-    source = Volumes(str(folder.parent), structures={"any": ".+"})
+    source = list_patient_folders(folder.parent, structures={"any": ".+"})
     copies = copy_folder(folder, tmp_path / "site", source)
-    assert read_arrays(Volumes(str(copies), structures={"any": ".+"})) == read_arrays(source)
+    assert read_arrays(list_patient_folders(copies, structures={"any": ".+"})) == read_arrays(
+        source
+    )

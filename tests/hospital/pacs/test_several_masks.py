@@ -19,6 +19,7 @@ from p2pftl.hospital.pacs.training_data import (
     select_series,
 )
 from tests.support.data.ct_volume import make_volume, write_rtstruct, write_seg
+from tests.support.data.imports import list_patient_folders
 from tests.support.hospital.pacs_studies import TWIN, encode, make_series, open_bench
 
 STRUCTURES = {"liver": "(?i)liver", "tumour": "GTV.*"}
@@ -95,7 +96,9 @@ def test_multiple_masks_are_merged_identically_from_folder_and_pacs(
     tmp_path: Path, masks: list[Mask], automatic_masks: bool, slices: Any, kinds: list[str]
 ) -> None:
     files = write_case(tmp_path / "in" / "a", masks, kinds)
-    source = Volumes(str(tmp_path / "in"), structures=STRUCTURES, automatic_masks=automatic_masks)
+    source = list_patient_folders(
+        tmp_path / "in", structures=STRUCTURES, automatic_masks=automatic_masks
+    )
     assert count_slices(source, source.list_samples({}, 0).samples) == slices
     with open_bench(tmp_path / "site", source) as bench:
         bench.receive([file.read_bytes() for file in files])
@@ -107,7 +110,7 @@ def test_multiple_masks_are_merged_identically_from_folder_and_pacs(
 
 def test_empty_rtstruct_region_does_not_override_earlier_mask(tmp_path: Path) -> None:
     write_case(tmp_path / "a", [Mask("liver", [0], 1), Mask("liver", [], 2)], ["rtstruct"])
-    source = Volumes(str(tmp_path), structures=STRUCTURES)
+    source = list_patient_folders(tmp_path, structures=STRUCTURES)
     assert count_slices(source, source.list_samples({}, 0).samples) == {"liver": 1}
 
 
@@ -124,4 +127,6 @@ def test_last_mask_listed_in_manifest_takes_precedence(
 def test_structure_with_only_auto_generated_mask_is_not_treated_as_absent(tmp_path: Path) -> None:
     write_case(tmp_path / "a", [Mask("liver", [0], 1, True)], ["rtstruct"])
     with pytest.raises(DataError, match="automatic_masks"):
-        Volumes(str(tmp_path), structures=STRUCTURES, complete=("liver",)).list_samples({}, 0)
+        list_patient_folders(tmp_path, structures=STRUCTURES, complete=("liver",)).list_samples(
+            {}, 0
+        )

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pftl.core.plugins.registry import find_policy
+from p2pftl.data.sources.volumes import Volumes
 from p2pftl.importing.case_files import list_source_keys, name_case_file, write_cases
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.recognition import import_folder
@@ -25,6 +26,19 @@ def import_source(data: Path | str, options: ImportOptions | None = None, **keys
     found |= {key: tuple(value) for key, value in found.items() if isinstance(value, list)}
     assert found.keys() <= {field.name for field in fields(kind)}
     return kind(**found | keys)
+
+
+def write_folder_table(root: Path) -> str:
+    """Write a table beside `root` in which each subfolder holds a volume and its masks."""
+    names = sorted(folder.name for folder in root.iterdir() if folder.is_dir())
+    table = root.with_name(f"{root.name}-folders.csv")
+    table.write_text("file,mask\n" + "".join(f"{name},{name}\n" for name in names))
+    return str(table)
+
+
+def list_patient_folders(root: Path, manifest: str = "", **keys: Any) -> Volumes:
+    """Return a source of the present subfolders, even of those that the importer would refuse."""
+    return Volumes(str(root), manifest or write_folder_table(root), **keys)
 
 
 def read_rows(table: Path | str) -> list[dict[str, str]]:

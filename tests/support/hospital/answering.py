@@ -24,6 +24,7 @@ from p2pftl.learning.networks.model_file import encode_card
 from p2pftl.reporting.results.chance import ChanceTestResult
 from p2pftl.scenario.load import load_scenario
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
+from tests.support.data.imports import write_folder_table
 from tests.support.experiments.trained_models import train
 from tests.support.hospital.site_link import add_to_cohort
 
@@ -102,7 +103,8 @@ def train_model(kind: str, folder: Path, patients: int = 8, **changes: Any) -> T
         ),
     }
     data, others = settings[kind]
-    data |= {"structures": {"liver": "liver"}} if kind == "segmentation" else {}
+    if kind == "segmentation":
+        data |= {"structures": {"liver": "liver"}, "manifest": write_folder_table(folder / "d")}
     run = train(folder / "run", data, **others, **changes).path
     source = load_scenario(run / "scenario.yaml").data.source
     return Trained(run / f"models/{TWIN}.safetensors", source, source.list_samples({}, 0).samples)

@@ -1,0 +1,137 @@
+"""Import a data set in the layout of nnU-Net or of the Medical Segmentation Decathlon."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.data.files import is_stray_file, list_files
+from p2pftl.data.findings import DataWarning
+from p2pftl.data.manifest import read_json
+from p2pftl.data.path_names import is_image
+from p2pftl.data.volumes.cases import CHANNEL_NUMBER
+from p2pftl.importing.imported_data import ImportedData, format_cell
+from p2pftl.importing.picture_masks import choose_picture_window, list_imported_cases
+
+NNUNET_FILE = "dataset.json"
+_CT_NAME = re.compile(r"(?i)(?<![a-z])(cb|ce|nc)?ct(a|res)?(?![a-z])")  # not SPECT or nonCT
+
+
+def is_nnunet_folder(root: Path) -> bool:
+    """Return whether a folder has the layout of nnU-Net."""
+    return (root / NNUNET_FILE).is_file() and (root / "imagesTr").is_dir()
+
+
+def import_nnunet(root: Path, folder: Path) -> ImportedData:
+    """Import the data set in `folder`, which lies in the data folder `root`.
+
+    Training cases come from imagesTr and labelsTr. If labelsTs exists, imagesTs and labelsTs form
+    the test set. Only the CT channel is read. That channel is a separate file or, in the Decathlon,
+    part of a 4-D file.
+
+    Raises:
+        DataError: E301, E334
+    """
+    where = f"{folder}: {NNUNET_FILE}"
+    content = read_json(folder / NNUNET_FILE, where, codes.INVALID_MANIFEST)
+    labels = _parse_nnunet_labels(content, where)
+    channel, notes = _find_ct_channel(content, where)
+    shared = {} if channel is None else {"channel": str(channel)}
+    shared["mask_values"] = ";".join(
+        f"{value}={name.replace(';', ',')}" for name, values in labels.items() for value in values
+    )
+    pairs = {"": _pair_files(folder / "imagesTr", folder / "labelsTr", channel)}
+    if (folder / "labelsTs").is_dir():
+        pairs["test"] = _pair_files(folder / "imagesTs", folder / "labelsTs", channel)
+    rows = [
+        {
+            "file": format_cell(root, image),
+            "mask": format_cell(root, mask) if mask.exists() else "",
+            "split": split,
+            **shared,
+        }
+        for split, own in pairs.items()
+        for image, mask in dict(own).items()
+    ]
+    if not rows:
+        problem = "the folder imagesTr holds no images"
+        raise DataError(codes.DATA_NOT_FOUND, problem, where=str(folder))
+    structures = {name: "|".join(map(str, values)) for name, values in labels.items()}
+    keys: dict[str, object] = {"structures": structures, "complete": [*structures]}
+    data = ImportedData("volumes", root, "in nnU-Net's layout", rows, keys, notes=notes)
+    if not is_image(Path(rows[0]["file"])):
+        return data
+    return replace(
+        data,
+        keys={"pictures": True, **keys, **choose_picture_window(list_imported_cases(data))},
+        notes=[note for note in notes if note.code != codes.NOT_HOUNSFIELD],
+    )
+
+
+def _pair_files(images: Path, masks: Path, channel: int | None) -> Iterator[tuple[Path, Path]]:
+    """Yield the CT file and the label map of each file's case, whether or not they exist."""
+    for file in list_files(images):
+        if is_stray_file(file):
+            continue
+        # In the Decathlon layout the digits of `amos_0001` number the case, not a channel.
+        if (masks / file.name).exists():
+            yield file, masks / file.name
+        else:
+            ct_name = CHANNEL_NUMBER.sub(f"_{channel or 0:04d}", file.name)
+            yield file.with_name(ct_name), masks / CHANNEL_NUMBER.sub("", file.name)
+
+
+def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[DataWarning, ...]]:
+    """Return the index of the CT channel (None for single-channel data), and any warnings.
+
+    Raises:
+        DataError: E334 if there are several channels, and none is a CT
+    """
+    names = content.get("channel_names") or content.get("modality") or {0: "CT"}
+    if not isinstance(names, dict) or not all(str(number).isdecimal() for number in names):
+        fix = 'write "channel_names": {"0": "CT"}'
+        problem = "the channels in nnU-Net's dataset.json are not keyed by numbers"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+    texts = {int(number): str(name) for number, name in names.items()}
+    found = [number for number in sorted(texts) if _CT_NAME.search(texts[number])]
+    # Prefer a channel named exactly "CT" to a name such as "PET of PET/CT".
+    found.sort(key=lambda number: texts[number].upper() != "CT")
+    if len(names) == 1:
+        doubt = DataWarning(codes.NOT_HOUNSFIELD, f"the channel in {NNUNET_FILE} is not called CT")
+        return None, () if found else (doubt,)
+    if not found:
+        problem = f"none of the {len(names)} channels of the nnU-Net data set is called CT"
+        fix = "rename the CT channel to CT"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+    problem = f"of {len(names)} channels in {NNUNET_FILE} only the CT in channel {found[0]} is read"
+    return found[0], (DataWarning(codes.NOT_A_CT_SLICE, problem),)
+
+
+def _parse_nnunet_labels(content: Any, where: str) -> dict[str, tuple[int, ...]]:
+    """Map each nnU-Net label or region name to its mask values, excluding the background.
+
+    Raises:
+        DataError: E334 if the file is damaged, or has an ignore label
+    """
+    problem = "the file has no valid nnU-Net list of labels"
+    fix = 'write "labels": {"liver": 1}'
+    with suppress(ValueError, KeyError, TypeError, AttributeError):
+        pairs = content["labels"].items()
+        if all(key.isdecimal() and isinstance(name, str) for key, name in pairs):  # nnU-Net 1
+            pairs = [(name, key) for key, name in pairs]
+        labels: dict[str, tuple[int, ...]] = {}
+        for name, given in pairs:
+            listed = given if isinstance(given, list) else [given]
+            values = [int(str(value)) for value in listed]
+            labels[name] = (*labels.get(name, ()), *filter(None, values))
+        if "ignore" not in labels:
+            return {name: values for name, values in labels.items() if values}
+        problem = "the nnU-Net data set has an ignore label, which is not supported"
+        fix = "use fully labelled cases only"
+    raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
