@@ -99,7 +99,7 @@ def _import_labels(
             return import_nnunet(root, nnunet[0])
         if scans and (data := import_volume_masks(root, files, scans, tables, options)):
             return data
-    kind = _choose_format(kinds, options.source, str(root))
+    kind = _choose_format(kinds, options, str(root))
     if kind == _PICTURE:
         folder = list_image_folder(root, files, options.classes)
         return import_pictures(TableReader(folder, tables, options))
@@ -158,21 +158,25 @@ def _sort_by_format(files: Sequence[Path]) -> dict[str, list[Path]]:
     }
 
 
-def _choose_format(kinds: Mapping[str, Sequence[Path]], source: str | None, where: str) -> str:
+def _choose_format(kinds: Mapping[str, Sequence[Path]], options: ImportOptions, where: str) -> str:
     """Return the folder's main file format, ignoring a few stray files of other formats."""
     most = max(map(len, kinds.values()))
     strays = {kind: min(STRAY_FILES, STRAY_SHARE * most) for kind in kinds}
     strays[_PICTURE] = STRAY_SHARE * most
     main = [kind for kind, files in kinds.items() if len(files) > strays[kind]]
-    wanted = {"images": _PICTURE, "dicom": _DICOM, "labelled_volumes": _VOLUME}.get(source or "")
+    wanted = {"images": _PICTURE, "dicom": _DICOM, "labelled_volumes": _VOLUME}.get(
+        options.source or ""
+    )
     if wanted and kinds[wanted]:
         return wanted
     if len(main) == 1:
         return main[0]
+    if options.task == "segmentation" and _VOLUME in main:
+        return _VOLUME
     if main:
         counts = " and ".join(format_count(len(kinds[kind]), kind) for kind in main)
         problem = f"the folder mixes {counts}"
-        fix = "give a folder with one of these formats"
+        fix = "give a folder with one format, or add --task segmentation for volume files"
     else:
         problem = "the folder contains no images, DICOM or NIfTI files"
         fix = "unpack archives other than zip; for other formats see docs/how-to/data.md"

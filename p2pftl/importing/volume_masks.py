@@ -13,6 +13,7 @@ from pathlib import Path
 from p2pftl.core.errors import DataError
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import WarningCollector
+from p2pftl.data.grouping import collect_values
 from p2pftl.data.path_names import is_image, list_parent_folder_names
 from p2pftl.data.tables import Table
 from p2pftl.data.volumes.cases import Case
@@ -70,16 +71,13 @@ def import_dicom_masks(
 ) -> ImportedData | None:
     """Import DICOM series beside RTSTRUCT or SEG files, or return None without such files.
 
-    Unless each patient has a folder, the rows have empty masks for the user to fill.
+    Unless each patient has a folder, each series gets the masks whose headers refer to it.
     """
     searched = {*files[:SEARCHED_FILES], *sample_evenly(files, SEARCHED_FILES)}
     masks = {file for file in searched if identify_dicom_file(file).name in ("RTSTRUCT", "SEG")}
     if options.labels or not masks:
         return None
-    series = {file.parent: None for file in files if file not in masks}
-    rows = [{"file": format_cell(root, folder), "mask": ""} for folder in series]
-    unpaired = ImportedData("volumes", root, "that could not be paired", rows)
-    return _import_patient_folders(root, files) or unpaired
+    return _import_patient_folders(root, files) or _pair_by_references(root)
 
 
 def import_volume_pairs(
@@ -102,7 +100,22 @@ def import_volume_pairs(
     ]
     if not rows:
         return None
-    return _add_structures(ImportedData("volumes", root, "paired by their names", rows))
+    return _add_structures(ImportedData("volumes", root, "paired by their names or sizes", rows))
+
+
+def _pair_by_references(root: Path) -> ImportedData:
+    """Give each folder of CT slices the masks that refer to a series in it."""
+    kinds = VolumeFinder().identify_files(root, str(root))
+    masks = {file: one.references for file, one in kinds.items() if one.name in ("RTSTRUCT", "SEG")}
+    folders = collect_values((f.parent, one.series) for f, one in kinds.items() if one.name == "CT")
+    rows = [
+        {
+            "file": format_cell(root, folder),
+            "mask": format_cell(root, *(mask for mask in masks if masks[mask] & series)),
+        }
+        for folder, series in folders.items()
+    ]
+    return _add_structures(ImportedData("volumes", root, "paired by their DICOM headers", rows))
 
 
 def _import_patient_folders(root: Path, scans: Sequence[Path]) -> ImportedData | None:

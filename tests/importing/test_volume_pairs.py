@@ -7,7 +7,9 @@ import pytest
 
 from p2pftl.core.errors import DataError
 from p2pftl.importing.layouts.volume_pairs import pair_volumes
-from tests.support.data.ct_volume import make_volume
+from p2pftl.importing.options import ImportOptions
+from p2pftl.importing.recognition import import_folder
+from tests.support.data.ct_volume import make_volume, write_rtstruct, write_seg, write_series
 from tests.support.data.mask_pictures import start_source, write_volume
 
 
@@ -61,3 +63,30 @@ def test_files_without_named_segments_are_separate_structures(tmp_path, image):
     assert cohort.structures == ("liver", "tumour")
     sizes = [region.size for region in cohort.get_original_masks(0).regions.values()]
     assert sizes == np.bincount(labels.ravel())[1:].tolist()
+
+
+@pytest.mark.parametrize("write_mask", [write_rtstruct, write_seg])
+def test_dicom_masks_in_another_folder_get_the_series_that_they_refer_to(tmp_path, write_mask):
+    (tmp_path / "drawn").mkdir()
+    for k in range(2):
+        hu, labels = make_volume(k)
+        series = write_series(tmp_path / f"scans/{k}", hu, f"patient {k}")
+        write_mask(tmp_path / f"drawn/{1 - k}.dcm", series, labels, ["Liver", "Tumour"])
+    data = import_folder(tmp_path, ImportOptions())
+    pairs = {row["file"]: row["mask"] for row in data.rows}
+    assert pairs == {"scans/0": "drawn/1.dcm", "scans/1": "drawn/0.dcm"}
+    assert [*data.keys["structures"]] == ["liver", "tumour"]
+
+
+def test_volume_beside_dicom_files_gets_the_only_mask_of_its_size(tmp_path):
+    hu, labels = make_volume()
+    write_series(tmp_path / "dicom", hu[:4])
+    write_volume(tmp_path / "small.nrrd", hu)
+    write_volume(tmp_path / "a_seg.nrrd", labels[:4])
+    write_volume(tmp_path / "b_seg.nrrd", labels)
+    options = ImportOptions(task="segmentation")
+    (row,) = import_folder(tmp_path, options).rows
+    assert (row["file"], row["mask"]) == ("small.nrrd", "b_seg.nrrd")
+    write_volume(tmp_path / "other.nrrd", hu + 1)
+    with pytest.raises(DataError, match="E333"):
+        import_folder(tmp_path, options)

@@ -1,15 +1,17 @@
-"""Pair volume files with their masks by their paths."""
+"""Pair volume files with their masks by their paths, or else by their sizes."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
+from functools import partial
 from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.grouping import group_by
 from p2pftl.data.path_names import MASK_WORD
+from p2pftl.data.volumes.formats import count_voxels
 
 _IMAGE_WORD = re.compile(
     r"(cts?|imgs?|images?|imaging|scans?|volumes?)(tr|ts)?|ori?g|nii|gz|mh[ad]|nrrd|nhdr"
@@ -45,7 +47,7 @@ def pair_volumes(base: Path, files: Sequence[Path], mask_folder: Path | None) ->
         masks = [f for f in files if f.parent.resolve().is_relative_to(mask_folder.resolve())]
         marked.update(masks)
     images = [file.relative_to(base) for file in files if file not in marked]
-    for rule in (_pair_by_path, _pair_by_folder, _pair_by_name):
+    for rule in (_pair_by_path, _pair_by_folder, _pair_by_name, partial(_pair_by_size, base)):
         pairs = rule(images, [mask.relative_to(base) for mask in masks])
         if any(pairs.values()):
             return pairs
@@ -90,8 +92,22 @@ def _pair_by_name(images: Sequence[Path], masks: Sequence[Path]) -> _Pairs:
     return pairs
 
 
+def _pair_by_size(base: Path, images: Sequence[Path], masks: Sequence[Path]) -> _Pairs:
+    """Pair files by their number of voxels, if that gives every volume exactly one mask.
+
+    The data source then checks that the two have the same place in the scanner.
+    """
+    if len(masks) < len(images):
+        return {}
+    try:
+        pairs = _pair_by_key(images, masks, lambda path: count_voxels(base / path, "data"))
+    except DataError:
+        return {}
+    return pairs if all(len(pairs.get(image, ())) == 1 for image in images) else {}
+
+
 def _pair_by_key(
-    images: Sequence[Path], masks: Sequence[Path], make_key: Callable[[Path], tuple[str, ...]]
+    images: Sequence[Path], masks: Sequence[Path], make_key: Callable[[Path], Hashable]
 ) -> _Pairs:
     """Map each volume whose key no other volume has to the masks with that key."""
     images_by_key = group_by(images, make_key)

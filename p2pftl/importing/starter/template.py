@@ -187,13 +187,19 @@ def _divide(
     scenario: Scenario, catalogue: Catalogue, patients: int
 ) -> tuple[Mapping[str, Shard], str]:
     """Return each twin's samples and "", or else {} and what the user must do first."""
-    if patients < MIN_PATIENTS:
-        return {}, f"add patients: {format_count(patients, 'patient')} cannot be split and tested"
+    if todo := _ask_for_patients(patients):
+        return {}, todo
     scanners = {n: scenario.build_scanner(n) for n in scenario.topology.build(scenario.seed).names}
     try:
         return divide_among_twins(scenario, catalogue, scanners), ""
     except DataError as error:
         return {}, str(error)
+
+
+def _ask_for_patients(count: int) -> str:
+    if count >= MIN_PATIENTS:
+        return ""
+    return f"add patients: {format_count(count, 'patient')} cannot be split and tested"
 
 
 def _select_classes(data: ImportedData, classes: Sequence[str]) -> ImportedData:
@@ -229,7 +235,11 @@ def _find_todo(data: ImportedData, case_file: Path) -> str:
     if data.is_unlabelled:
         return f"fill the column {data.label_column} of {case_file}"
     if data.keys.get("structures") == {}:
-        return 'name the structures in data.structures, such as {liver: "(?i)liver"}'
+        steps = (
+            _ask_for_patients(len(data.rows)),
+            "name the structures by --classes, because a name in only one case may be a patient's",
+        )
+        return "; ".join(filter(None, steps))
     return ""
 
 
