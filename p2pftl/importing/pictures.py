@@ -15,6 +15,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.image_file import PictureDecoder
+from p2pftl.data.path_names import is_image
 from p2pftl.importing.imported_data import ImportedData, Row, sample_evenly
 from p2pftl.importing.layouts.boxes import import_boxes
 from p2pftl.importing.layouts.class_folders import ClassFolders, guess_class_folders
@@ -25,6 +26,7 @@ from p2pftl.importing.layouts.labels import (
     import_other_labels,
     list_label_tables,
 )
+from p2pftl.importing.layouts.mask_pairs import STATE_THE_PAIRS
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.picture_masks import add_picture_structures, pair_pictures
 
@@ -45,7 +47,20 @@ def import_pictures(reader: TableReader) -> ImportedData:
     if not options.task and (labelled := _find_other_labels(reader, paired)):
         problem = "the images also have masks; to segment them instead, add --task segmentation"
         return labelled.add_note(codes.INVALID_LABEL, problem)
+    if not (options.labels or paired.tables):
+        _check_has_no_rival_masks(paired, reader.folder)
     return add_picture_structures(paired)
+
+
+def _check_has_no_rival_masks(paired: ImportedData, folder: ImageFolder) -> None:
+    """Raise E335 if unused folders have a mask for each picture, as they may be the right ones."""
+    cells = [cell for row in paired.rows for cell in (row["file"], *row["mask"].split(";"))]
+    used = {(folder.root / cell).parent for cell in cells}
+    count = sum(is_image(file) and file.parent not in used for file in folder.files)
+    if count >= len(paired.rows):
+        problem = f"{count:,} further masks fit no picture by name: which masks are to be used?"
+        where = str(folder.root)
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=where, fix=STATE_THE_PAIRS)
 
 
 def _find_other_labels(reader: TableReader, paired: ImportedData) -> ImportedData | None:

@@ -22,14 +22,15 @@ from p2pftl.data.findings import SkipReason, summarize_skip_reasons
 from p2pftl.data.import_record import list_unlisted_files
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.npz_file import is_npz
-from p2pftl.data.path_names import SPLIT_WORD, find_matching_word, is_image, split_words
+from p2pftl.data.path_names import MASK_WORD, SPLIT_WORD, find_matching_word, is_image, split_words
 from p2pftl.data.tables import Table
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.formats import is_volume_file
 from p2pftl.importing.arrays import import_archive
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
-from p2pftl.importing.layouts.image_folder import ImageFolder, list_image_folder
+from p2pftl.importing.layouts.image_folder import MASK, ImageFolder, list_image_folder
 from p2pftl.importing.layouts.label_tables import TableReader, read_tables
+from p2pftl.importing.layouts.mask_pairs import STATE_THE_PAIRS
 from p2pftl.importing.nnunet import NNUNET_FILE, import_nnunet, is_nnunet_folder
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.patients import add_origins
@@ -78,7 +79,10 @@ def import_folder(folder: Path, options: ImportOptions) -> ImportedData:
     _check_options_are_used(data, tables, options)
     unused = [Path(table.name) for table in tables if Path(table.name) not in data.tables]
     unused += [file for file in files if _is_unreadable_table(file, data)]
-    return _count_unused_files(replace(data, unused_tables=unused), files)
+    data = _count_unused_files(replace(data, unused_tables=unused), files)
+    if data.is_unlabelled and not options.task:
+        _check_has_no_masks(data)
+    return data
 
 
 def _import_labels(
@@ -207,6 +211,23 @@ def _check_options_are_used(
         problem = "the cases have no paths in which to search for patients"
         fix = "remove the option"
         raise DataError(codes.PATIENT_IDENTITY, problem, where="--patient-pattern", fix=fix)
+
+
+def _check_has_no_masks(data: ImportedData) -> None:
+    """Raise E335 if the only labels of the images are masks that could not be paired with them."""
+    reasons = [
+        reason
+        for file, reason in data.left_out.items()
+        if reason == MASK or find_matching_word(file.name, MASK_WORD)
+    ]
+    if len(reasons) > STRAY_FILES:
+        problem = (
+            f"{len(reasons):,} files seem to be masks, but cannot be paired with one image each"
+        )
+        fix = f"{STATE_THE_PAIRS}; or add --task classification to enter classes instead"
+        if _OTHER_FORMAT in reasons:
+            fix = f"convert them to the format of the images, {fix}"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=fix)
 
 
 def _is_unreadable_table(file: Path, data: ImportedData) -> bool:

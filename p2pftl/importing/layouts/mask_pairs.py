@@ -21,6 +21,9 @@ from p2pftl.data.path_names import MASK_WORD, SPLIT_WORD, FolderNames, find_matc
 from p2pftl.importing.layouts.masks import find_mask_folder, has_few_values
 from p2pftl.importing.layouts.names import is_image_folder_name, list_distinctive_words
 
+STATE_THE_PAIRS = (
+    "write a CSV table with the columns file,mask and a line for each case, and name it by --labels"
+)
 _IMAGE_WORD = re.compile(r"im(g|age)?s?|ct|scans?|volumes?|frames?|raw|orig(inal)?|png|jpe?g|tiff?")
 _MASK_WORD = re.compile(rf"{MASK_WORD.pattern}|anno?|msk|lbl|manual|ground(truth)?")
 _MAX_NAME_WORDS = 3
@@ -70,8 +73,7 @@ def pair_masks(folders: Mapping[Path, FolderNames], where: str) -> dict[Path, di
         best = [picture for picture, rank in ranks.items() if rank == max(ranks.values())]
         if len(best) > 1:
             problem = "a mask fits several pictures of the same name"
-            fix = "pair them in a table with the columns file,mask"
-            raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=where, fix=fix)
+            raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=where, fix=STATE_THE_PAIRS)
         if best:
             pairs[best[0]][mask] = name
     return pairs

@@ -1,0 +1,31 @@
+"""`p2pftl new` says what it cannot know, and shows no name that could be a patient's."""
+
+import pytest
+
+from p2pftl.core.errors import DataError
+from p2pftl.importing.options import ImportOptions
+from p2pftl.importing.recognition import import_folder
+from tests.support.data.layouts import MASK, make_noise, write_file
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        ("images/{0}_eye.png", "1st_manual/{0}_manual1.png", "mask/{0}_eye_mask.png"),
+        ("D{0}/D{0}_Dermoscopic/D{0}.png", "D{0}/D{0}_lesion/D{0}_lesion.png"),
+    ],
+    ids=["DRIVE", "PH2"],
+)
+def test_unpaired_masks_stop_the_import_until_a_table_pairs_them(tmp_path, layout):
+    image, *masks = layout
+    data = tmp_path / "data"
+    for k in range(4):
+        write_file(data / image.format(k), make_noise(k))
+        for mask in masks:
+            write_file(data / mask.format(k), MASK)
+    with pytest.raises(DataError, match=r"E335 .*file,mask"):
+        import_folder(data, ImportOptions())
+    lines = [f"{image},{masks[0]}".format(k) for k in range(4)]
+    write_file(tmp_path / "pairs.csv", "\n".join(["file,mask", *lines]))
+    imported = import_folder(data, ImportOptions(labels=tmp_path / "pairs.csv"))
+    assert [f"{row['file']},{row['mask']}" for row in imported.rows] == lines
