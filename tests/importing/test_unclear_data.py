@@ -5,6 +5,7 @@ import pytest
 from p2pftl.core.errors import DataError
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.recognition import import_folder
+from p2pftl.importing.starter.template import write_starter_scenario
 from tests.support.data.layouts import MASK, make_noise, write_file
 
 
@@ -29,3 +30,16 @@ def test_unpaired_masks_stop_the_import_until_a_table_pairs_them(tmp_path, layou
     write_file(tmp_path / "pairs.csv", "\n".join(["file,mask", *lines]))
     imported = import_folder(data, ImportOptions(labels=tmp_path / "pairs.csv"))
     assert [f"{row['file']},{row['mask']}" for row in imported.rows] == lines
+
+
+def test_finding_with_uncertain_cases_stays_a_target_and_is_named_as_a_to_do(tmp_path):
+    lines = ["file,edema,device"]
+    for k in range(12):
+        write_file(tmp_path / f"data/{k}.png", make_noise(k))
+        lines.append(f"{k}.png,{k % 3 - 1},{k % 2}")
+    write_file(tmp_path / "data/train.csv", "\n".join(lines))
+    options = ImportOptions(task="multilabel")
+    starter = write_starter_scenario(str(tmp_path / "s"), tmp_path / "data", options)
+    assert "2 targets" in starter.found
+    assert starter.todo.startswith("E333")
+    assert "edema" in starter.todo

@@ -161,7 +161,8 @@ def _list_targets(matched: MatchedTable, options: ImportOptions) -> list[str]:
         if name in table.columns
     }
     if options.task == "multilabel":
-        return [name for name, own in values.items() if own == {0, 1}]
+        # A finding must not be dropped because some cases mark it as uncertain by -1.
+        return [name for name, own in values.items() if len(own) > 1 and own <= {-1, 0, 1}]
     names = [name for name, own in values.items() if {*map(type, own)} == {float} and own - {0, 1}]
     if names[1:] and "label" not in names:
         raise make_column_question(table, "label", names)

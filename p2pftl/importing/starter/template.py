@@ -191,6 +191,7 @@ def _divide(
         return {}, todo
     scanners = {n: scenario.build_scanner(n) for n in scenario.topology.build(scenario.seed).names}
     try:
+        scenario.task.check_data(catalogue)
         return divide_among_twins(scenario, catalogue, scanners), ""
     except DataError as error:
         return {}, str(error)

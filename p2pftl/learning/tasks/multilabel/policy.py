@@ -17,6 +17,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.intervals import estimate_auroc, estimate_proportion
 from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.data.bags import KEY_SHARE, Pooling
 from p2pftl.data.cohort import Catalogue, Cohort
 from p2pftl.learning.tasks.estimates import (
@@ -69,7 +70,7 @@ class Multilabel(TargetTask):
         if catalogue.amounts:
             raise DataError(
                 codes.INVALID_LABEL,
-                f"the label column {catalogue.amounts[0]} has values other than 0 and 1",
+                f"the table has values other than 0 and 1 for {join_names(catalogue.amounts)}",
                 where="data.targets",
                 fix="write 0, 1, or nothing if unknown; for other numbers use `task: regression`",
             )
