@@ -15,6 +15,7 @@ from p2pftl.data.patients import normalize_patient_id
 from p2pftl.data.sources.table_patients import ids_restart_at_sites
 from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.layouts.label_tables import STANDARD_NAMES, MatchedTable, TableReader
+from p2pftl.importing.layouts.names import name_table
 from p2pftl.importing.name_patterns import COPIES, find_name_groups, match_group
 
 UNKNOWN_SITE = "unknown"
@@ -72,7 +73,7 @@ def _join_column(
     found = [next(filter(None, map(cells.get, (file, *file.parents))), "") for file in files]
     if not any(found):
         return data
-    origin = f"the column {used[0].sources[column]} of {reader.name_table(used[0].path)}"
+    origin = f"the column {used[0].sources[column]} of {name_table(used[0].path)}"
     data = replace(
         data,
         stated={**data.stated, column: origin},

@@ -27,6 +27,7 @@ from p2pftl.data.tables import Table, read_table
 from p2pftl.importing.columns import copy_columns, find_column, make_column_question
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
 from p2pftl.importing.layouts.image_folder import ImageFolder
+from p2pftl.importing.layouts.names import name_table
 from p2pftl.importing.options import ImportOptions
 
 SAMPLED_LINES = 200
@@ -194,7 +195,7 @@ class TableReader:
         self, use: str, tables: Sequence[MatchedTable], rows: Sequence[Row]
     ) -> ImportedData:
         first = tables[0]
-        name = self.name_table(first.path) if len(tables) == 1 else f"{len(tables)} tables"
+        name = name_table(first.path) if len(tables) == 1 else f"{len(tables)} tables"
         stated = {key: f"the column {column} of {name}" for key, column in first.sources.items()}
         lines = WarningCollector()
         for one in tables:
@@ -210,12 +211,6 @@ class TableReader:
             tables=[one.path for one in tables],
             notes=[*ragged, *dict.fromkeys(note for one in tables for note in one.table.findings)],
         )
-
-    def name_table(self, path: Path) -> str:
-        """Return the name of a table for a message, unless it may be that of one patient."""
-        is_common = all(image.is_relative_to(path.parent) for image in self.folder.images)
-        is_named = path == self.options.table or path.stem.lower() in STANDARD_NAMES
-        return path.name if is_named or (is_common and len(self.tables) <= 6) else "a table"
 
     def _match_table(self, table: Table) -> MatchedTable | None:
         """Find the standard columns of a table, or return None if it describes no image."""

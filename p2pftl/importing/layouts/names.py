@@ -5,10 +5,15 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable
+from pathlib import Path
 
 from p2pftl.data.path_names import MASK_WORD, SPLIT_WORD, find_matching_word, split_words
 
 _IMAGE_WORD = re.compile(r"im(g|age)s?|pictures|jpe?g|png")
+_TABLE_WORD = re.compile(
+    r"manifest|meta(data)?|cases|classes|b?box(es)?|patients|sites|headers|licen[cs]es|list|info"
+    r"|clinical|ground|entry|paths|notes"
+)
 _FILLER_WORD = re.compile(r"data|set|dataset|input|part|split|all|obj|instances|coco")
 
 
@@ -41,3 +46,12 @@ def map_names_to_splits(names: Iterable[str], *, compare_names: bool = True) -> 
         if not words or (compare_names and len({*group.values()}) > 1):
             found |= group
     return found
+
+
+def name_table(path: Path) -> str:
+    """Return a table's file name with * for all but general words, which identify no patient."""
+    words = [
+        "*" if list_distinctive_words(word) and not _TABLE_WORD.fullmatch(word.lower()) else word
+        for word in re.split(r"([\W_]+)", re.sub(r"\d+", "*", path.stem))
+    ]
+    return re.sub(r"\*[\W_]*\*", "*", "".join(words)) + path.suffix

@@ -13,9 +13,9 @@ from p2pftl.data.sources.boxes import BoxSample
 from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
 from p2pftl.data.sources.profiles import find_classes
 from p2pftl.importing.imported_data import ImportedData, Row
+from p2pftl.importing.layouts.names import name_table
 from p2pftl.importing.starter.sites import SiteTwins
 
-MAX_NAMED_TABLES = 5  # more tables may be one for each patient, whose name they could have
 ALL_CLASSES = "all"
 
 Line = tuple[str, str]
@@ -120,14 +120,8 @@ def describe_omissions(data: ImportedData, notes: Sequence[str] = ()) -> Iterato
         if " left out: " in text:
             code, _, rest = text.partition(" ")
             yield "left out", f"{rest.replace(' left out: ', ': ')} ({code})"
-    # Only a table outside the cases' own folders is named, because others may be of one patient.
-    tables = data.unused_tables
-    files = [data.path / row.get("file", "") for row in data.rows]
-    common = [table for table in tables if all(file.is_relative_to(table.parent) for file in files)]
-    names = [table.name for table in common if len(tables) <= MAX_NAMED_TABLES]
-    if others := len(tables) - len(names):
-        names.append(format_count(others, "further table" if names else "table"))
-    if names:
+    tables = Counter(map(name_table, data.unused_tables))
+    if names := [name if n == 1 else f"{n} tables {name}" for name, n in tables.items()]:
         yield "not used", f"{', '.join(names)}; --labels and --label-column name a CSV table"
     for text in texts:
         if " left out: " not in text and NO_PATIENTS_NAMED not in text:
