@@ -4,14 +4,18 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Iterable
+from dataclasses import fields, replace
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from p2pftl.cli.options import argument, option
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.core.utils.terminal_text import format_count, join_names, print_text
+
+if TYPE_CHECKING:
+    from p2pftl.importing.options import ImportOptions
 
 _PANEL = "Say what you mean"
 _TOPIC_WIDTH = 13
@@ -71,6 +75,7 @@ PatientPattern = Annotated[
 
 @track_activity("examining the data")
 def new(
+    context: typer.Context,
     name: Annotated[str, argument(metavar="NAME", help="Name of the scenario; writes NAME.yaml.")],
     data: Annotated[
         Path | None,
@@ -103,20 +108,9 @@ def new(
     ] = False,
 ) -> int:
     """Write a starter scenario, for synthetic CT or for a folder of your images."""
-    from p2pftl.importing.options import ImportOptions
     from p2pftl.importing.starter.template import write_starter_scenario
 
-    options = ImportOptions(
-        task,
-        labels,
-        folders,
-        file_column,
-        _split_names(label_column),
-        patient_column,
-        site_column,
-        patient_pattern,
-        _split_names(classes),
-    )
+    options = _read_options(context)
     starter = write_starter_scenario(name, data, options, previews=previews, force=force)
     path = starter.path
     if starter.found:
@@ -139,6 +133,7 @@ def new(
 
 @track_activity("examining the data")
 def import_files(
+    context: typer.Context,
     file: Annotated[Path, argument(metavar="FILE", help="A scenario, or a site's site.yaml.")],
     task: Task = None,
     labels: Labels = None,
@@ -150,20 +145,10 @@ def import_files(
     patient_pattern: PatientPattern = None,
 ) -> int:
     """Add new files to the table of a scenario's cases, or write that table. Your edits stay."""
-    from p2pftl.importing.options import ImportOptions
     from p2pftl.importing.starter.summary import describe_update
     from p2pftl.importing.update import import_data
 
-    options = ImportOptions(
-        task,
-        labels,
-        folders,
-        file_column,
-        _split_names(label_column),
-        patient_column,
-        site_column,
-        patient_pattern,
-    )
+    options = _read_options(context)
     for update in import_data(file, options):
         print_text(f"added {format_count(len(update.added), 'case')} to {update.case_file}")
         _print_details(describe_update(update.data, update.added))
@@ -178,6 +163,20 @@ def print_fault_list(path: Path | None) -> None:
     """Tell the user where the faulty files are named, if there are any."""
     if path:
         print_text(f"the faulty files are named in {path}")
+
+
+def _read_options(context: typer.Context) -> "ImportOptions":
+    """Collect the options of the panel "Say what you mean" by their names."""
+    from p2pftl.importing.options import ImportOptions
+
+    given = context.params
+    stated = {one.name: given[one.name] for one in fields(ImportOptions) if one.name in given}
+    return replace(
+        ImportOptions(**stated),
+        labels=Path(given["labels"]) if given["labels"] else None,
+        label_columns=_split_names(given["label_column"]),
+        classes=_split_names(given.get("classes")),
+    )
 
 
 def _split_names(text: str | None) -> tuple[str, ...]:

@@ -77,7 +77,6 @@ def add_new_cases(
     """
     record = read_import_record(path)
     key = data.id_column
-    label = data.label_column
     document: dict[str, Any] = {}
     present: list[dict[str, Any]]
     if data.boxes:
@@ -97,24 +96,15 @@ def add_new_cases(
     by_key = {row[key]: row for row in rows}
     known = {*record["imported"], *(row[key] for row in present)}
     new = [row for row in rows if row[key] not in known]
-    # A row that had no label or mask is completed. Any other row changes only with the options.
-    waiting = by_key.keys() - record["imported"]
-    settled = {name: row for name, row in by_key.items() if name not in waiting}
-    labelled = [by_key[r[key]] for r in present if r[key] in waiting and by_key[r[key]].get(label)]
-    targets = {row[key]: row for row in _repeat_edits(labelled, present, settled, key)}
-    bases: dict[str, Row] = {name: {} for name in targets}
-    bases |= {row[key]: row for row in earlier if row[key] in settled}
-    changed = 0
-    for row, written in zip(present, document.get("images", present), strict=True):
-        if row[key] in bases:
-            changes = _merge_cells(bases[row[key]], row, targets.get(row[key], by_key[row[key]]))
-            row.update(changes)
-            written.update(changes)
-            changed += bool(changes)
+    settled = {name: by_key[name] for name in record["imported"] if name in by_key}
+    changes = _list_changes(data, present, by_key, settled, earlier)
+    for row, written, own in zip(present, document.get("images", present), changes, strict=True):
+        row.update(own)
+        written.update(own)
     added = _repeat_edits(new, present, settled, key)
     _write_rows(data, path, added if data.boxes else [*present, *added], document)
     _write_record(data, path, options, rows, record["imported"])
-    return added, changed
+    return added, sum(map(bool, changes))
 
 
 def read_recorded_options(path: Path) -> tuple[Path, ImportOptions]:
@@ -150,6 +140,30 @@ def _is_present(data: ImportedData, row: Row) -> bool:
     """Return whether a row names no file, or one that the folder has."""
     path = data.path / row.get("file", "")
     return bool(find_archive(path)) or os.path.lexists(path)
+
+
+def _list_changes(
+    data: ImportedData,
+    present: Sequence[Row],
+    found: dict[str, Row],
+    settled: dict[str, Row],
+    earlier: Sequence[Row],
+) -> list[Row]:
+    """Return the cells to change in each `present` row.
+
+    A row that had no label or mask is completed. Any other row changes only with the options.
+
+    Args:
+        found: the rows that the folder gives now, by their keys
+        settled: those of them that had a label or mask at an earlier import
+        earlier: see `add_new_cases`
+    """
+    key = data.id_column
+    waiting = [r for name, r in found.items() if name not in settled and r.get(data.label_column)]
+    bases = {row[key]: row for row in earlier if row[key] in settled}
+    targets = {row[key]: row for row in _repeat_edits(waiting, present, settled, key)}
+    targets |= {name: found[name] for name in bases}
+    return [_merge_cells(bases.get(r[key], {}), r, targets.get(r[key], {})) for r in present]
 
 
 def _merge_cells(base: Row, present: Row, new: Row) -> Row:

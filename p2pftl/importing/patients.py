@@ -13,6 +13,7 @@ from p2pftl.data.cohort import Sample
 from p2pftl.data.manifest import ORIGIN_COLUMNS
 from p2pftl.data.patients import normalize_patient_id
 from p2pftl.data.sources.table_patients import ids_restart_at_sites
+from p2pftl.data.volumes.picture_cases import choose_training_part
 from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.layouts.label_tables import STANDARD_NAMES, MatchedTable, TableReader
 from p2pftl.importing.layouts.names import name_table
@@ -40,7 +41,11 @@ def add_origins(data: ImportedData, reader: TableReader) -> ImportedData:
         tables.sort(key=lambda one: one.path.stem.lower() not in STANDARD_NAMES)
         for column in ORIGIN_COLUMNS:
             data = _join_column(data, column, tables, reader)
-    data = _choose_training_part(data)
+    if data.boxes or "split" not in data.stated:
+        parts, notes = choose_training_part({row.get("split", "") for row in data.rows})
+        if parts:
+            rows = [{**row, "split": parts.get(row["split"], row["split"])} for row in data.rows]
+            data = replace(data, rows=rows, notes=[*data.notes, *notes])
     if reader.options.patient_pattern:
         return _apply_pattern(data, reader.options.patient_pattern)
     if any(row.get("patient") for row in data.rows):
@@ -94,18 +99,6 @@ def _fill_column(
         problem = f"{missing:,} of {len(rows):,} cases get no {column} from {origin}"
         data = data.add_note(codes.PATIENT_IDENTITY, f"{problem}; complete the column {column}")
     return replace(data, rows=rows)
-
-
-def _choose_training_part(data: ImportedData) -> ImportedData:
-    """Ignore a part that holds all cases, and train on the part val if there is no part train."""
-    parts = {row.get("split", "") for row in data.rows}
-    if parts & {"train", ""} or ("split" in data.stated and not data.boxes):
-        return data
-    if len(parts) < 2:
-        return replace(data, rows=[{**row, "split": ""} for row in data.rows])
-    rows = [{**row, "split": row["split"].replace("val", "train")} for row in data.rows]
-    problem = "the data have no part train, so the part val is used for training"
-    return replace(data, rows=rows).add_note(codes.INVALID_MANIFEST, problem)
 
 
 def _separate_sites(data: ImportedData) -> ImportedData:

@@ -45,18 +45,20 @@ def list_picture_cases(path: str, table: str | None, notes: WarningCollector) ->
     """
     root = normalise_path(path)
     if is_npz(root):
-        listing = _choose_training_part(list_archive_cases(root, path, notes))
+        listing = list_archive_cases(root, path, notes)
+        parts, findings = choose_training_part({case.split for case in listing.cases})
+        cases = [replace(one, split=parts.get(one.split, one.split)) for one in listing.cases]
+        notes.findings += findings
     else:
         listing = list_cases(path, table, notes)
-        cases: list[Case] = []
+        cases = []
         for case in listing.cases:
             with notes.skip_on_error("cases", file=case.image):
                 cases += expand_archive(case, listing.names_patients, notes)
-        listing = replace(listing, cases=tuple(cases))
-    if not listing.cases:
+    if not cases:
         fix = "name the arrays of an .npz file train_images and train_masks"
         raise notes.make_no_usable_data_error("picture with a mask", path, fix)
-    return listing
+    return replace(listing, cases=tuple(cases))
 
 
 def expand_archive(case: Case, is_named: bool, notes: WarningCollector) -> list[Case]:
@@ -158,14 +160,13 @@ def _read_patient_arrays(
     return patients
 
 
-def _choose_training_part(listing: CaseList) -> CaseList:
-    """Train on the part val if there is no part train, and ignore a part that holds all cases."""
-    parts = {case.split for case in listing.cases}
+def choose_training_part(parts: set[str]) -> tuple[dict[str, str], list[DataWarning]]:
+    """Return the given parts that must be renamed so that some cases train, and any warning.
+
+    A part that holds all cases is ignored. Otherwise the part val replaces a missing part train.
+    """
     if parts & {"train", ""}:
-        return listing
+        return {}, []
     if len(parts) < 2:
-        cases = [replace(case, split="") for case in listing.cases]
-        return replace(listing, cases=(*cases,))
-    cases = [replace(case, split=case.split.replace("val", "train")) for case in listing.cases]
-    findings = (*listing.findings, DataWarning(codes.INVALID_MANIFEST, _VAL_TRAINS))
-    return replace(listing, cases=(*cases,), findings=findings)
+        return dict.fromkeys(parts, ""), []
+    return {"val": "train"}, [DataWarning(codes.INVALID_MANIFEST, _VAL_TRAINS)]
