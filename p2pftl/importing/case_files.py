@@ -7,7 +7,7 @@ import io
 import json
 import os
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -16,8 +16,10 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.archives import find_archive
+from p2pftl.data.cells import normalize_category
 from p2pftl.data.coco_file import read_coco_file
 from p2pftl.data.columns import read_cell
+from p2pftl.data.findings import DataWarning
 from p2pftl.data.import_record import get_record_path, is_imported, read_import_record
 from p2pftl.data.manifest import ORIGIN_COLUMNS, read_json
 from p2pftl.data.tables import read_table
@@ -105,6 +107,36 @@ def add_new_cases(
     _write_rows(data, path, added if data.boxes else [*present, *added], document)
     _write_record(data, path, options, rows, record["imported"])
     return added, sum(map(bool, changes))
+
+
+def list_differences(data: ImportedData, path: Path) -> Iterator[DataWarning]:
+    """Yield a note for each column in which an imported table contradicts the user's own table.
+
+    Either table may hold the correction, so none is changed. A value that has merely got a new
+    name in the imported table does not count.
+    """
+    table = read_table(str(path))
+    key = data.id_column
+    found = {row[key]: row for row in data.rows}
+    for column in dict.fromkeys([*data.stated, *map(str.lower, data.keys.get("targets", ()))]):
+        pairs = {
+            number: (
+                normalize_category(found[cells[key]].get(column, "")),
+                normalize_category(read_cell(table, cells, column)),
+            )
+            for number, cells in table.lines
+            if cells[key] in found
+        }
+        usual = dict(pair for pair, _ in reversed(Counter(pairs.values()).most_common()))
+        renamed = {old: new for old, new in usual.items() if new not in usual}
+        if column not in ("label", *ORIGIN_COLUMNS) or "targets" in data.keys:
+            renamed = {}  # measured values and paths have no other names
+        if lines := [k for k, (old, new) in pairs.items() if new not in (old, renamed.get(old))]:
+            problem = (
+                f"differ from your own table in the column {column}, first in line {lines[0]};"
+                f" a run reads {path.name}, so make any correction there"
+            )
+            yield DataWarning(codes.INVALID_MANIFEST, problem, len(lines), len(pairs), "rows")
 
 
 def read_recorded_options(path: Path) -> tuple[Path, ImportOptions]:

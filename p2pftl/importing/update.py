@@ -19,6 +19,7 @@ from p2pftl.data.import_record import is_imported
 from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.importing.case_files import (
     add_new_cases,
+    list_differences,
     name_case_file,
     read_recorded_options,
     write_cases,
@@ -157,6 +158,8 @@ def _extend_table(table: Path, root: Path | None, stated: dict[str, Any]) -> Upd
         fix = "give the table's task by --task, or start another scenario by `p2pftl new`"
         raise UsageError(codes.INVALID_OPTIONS, problem, where=str(table), fix=fix)
     added, changed = add_new_cases(data, table, options, () if earlier is data else earlier.rows)
+    if not data.boxes:
+        data = replace(data, notes=[*data.notes, *list_differences(data, table)])
     return Update(data, table, added, [], changed)
 
 

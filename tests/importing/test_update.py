@@ -278,3 +278,16 @@ def test_declared_folder_levels_are_refused_until_they_are_imported():
     catalogue = list_samples()
     assert catalogue.classes == ("ill", "well")
     assert len({sample.patient for sample in catalogue.samples}) == 12
+
+
+@pytest.mark.parametrize("name", ["well", "healthy"])
+def test_label_corrected_in_the_users_table_is_reported_but_a_renamed_class_is_not(name):
+    write("p{p}_{z}.png")
+    write_own_table(range(12))
+    invoke("new", "s", "--data", "data")
+    Path("s.csv").write_text(Path("s.csv").read_text().replace("well", name))
+    assert "E334" not in invoke("import", "s.yaml")
+    own = Path("data/cases.csv")
+    own.write_text(own.read_text().replace("p2_0.png,well", "p2_0.png,ill"))
+    output = invoke("import", "s.yaml")
+    assert all(text in output for text in ("1 of 24 rows", "label", "line 6", "E334"))
