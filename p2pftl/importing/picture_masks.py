@@ -127,7 +127,10 @@ def _name_structures_by_labels(
         for file, name in zip(case.masks, case.mask_names, strict=True)
         if not (name and only_unnamed)
     ]
-    areas, palettes = zip(*_measure_labels(files, set()), strict=True)
+    known: set[str] = set()
+    areas, palettes = zip(*_measure_labels(files, known), strict=True)
+    if known:  # a run will know these labels for the first masks too
+        areas, palettes = zip(*_measure_labels(files, known), strict=True)
     entries = {entry for palette in palettes for entry in palette.items()}
     has_own_palettes = len(dict(entries)) < len(entries)
     if has_own_palettes or any(name.startswith("#") for own in areas for name in own):
@@ -145,6 +148,8 @@ def _measure_labels(
 ) -> Iterator[tuple[Counter[str], dict[int, int]]]:
     """Yield the pixels of each label and the palette of each readable mask.
 
+    The labels of smeared masks are added to `known`.
+
     Raises:
         DataError: the faults of the masks, if none is readable
     """
@@ -153,7 +158,7 @@ def _measure_labels(
         with notes.skip_on_error("cases"):
             mask = read_picture_mask(file, case.row, case.where, sorted(known))
             if mask.is_smeared:  # so that 127 in one file and 128 in the next are one label
-                known = known.union(mask.names.values())
+                known.update(mask.names.values())
             values, counts = np.unique(mask.labels, return_counts=True)
             names = [mask.names.get(value, "0") for value in values.tolist()]
             yield Counter(dict(zip(names, counts.tolist(), strict=True))), mask.palette

@@ -10,6 +10,7 @@ import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from functools import partial
+from itertools import combinations
 from pathlib import Path
 
 import numpy as np
@@ -25,6 +26,7 @@ from p2pftl.data.volumes.pictures import ArrayRow, has_colours, read_array_row, 
 _SMEAR = 32  # grey levels by which compression can move a pixel inside a region
 _COLOUR_SMEAR = 48  # JPEG stores colours more coarsely; those of Pascal VOC differ by 64
 _PLATEAU = 5  # pixels; a region of this width is more than the blurred edge of another
+_SPECK = 8  # pixels, the side of a JPEG block
 _MIN_EDGE_VALUES = 3
 _ASPECT_TOLERANCE = 0.02
 _GREY_RAMPS = ({*range(0, 2**24, 0x010101)}, {*range(0, 2**24, 0x111111)})  # 8 and 4 bits
@@ -61,6 +63,12 @@ def parse_label(name: str) -> int:
 def unpack_colours(labels: Array) -> Array:
     """Convert numbers 0xRRGGBB [...] to colours [..., 3] uint8."""
     return np.asarray(labels[..., None] >> np.array([16, 8, 0]) & 255, np.uint8)
+
+
+def are_too_close_for_jpeg(labels: Iterable[str]) -> bool:
+    """Return whether compression could turn one of these labels, or 0, into another."""
+    levels = unpack_colours(np.array([0, *map(parse_label, labels)])).astype(int)
+    return any(np.abs(one - other).max() <= _SMEAR for one, other in combinations(levels, 2))
 
 
 def read_picture_mask(
@@ -145,20 +153,23 @@ def _pack(pixels: Array) -> Array:
 def _is_grey_picture(indices: Array, palette: list[int], known: Array) -> bool:
     """Return whether a palette only stores grey values, so that its indices are no labels.
 
-    That holds for a full ramp of greys in any order, and for any greys that show a blurred mask.
+    That holds for a full ramp of greys in any order, for greys near the `known` labels unlike their
+    indices, and for any greys that show a blurred mask.
     """
     if not palette:
         return False
     shown = unpack_colours(np.take(palette, indices[..., 0], mode="clip"))
     if has_colours(shown):
         return False
-    return {*palette} in _GREY_RAMPS or _is_blurred(shown[..., :1], known)
+    are_near = (np.abs(np.unique(shown)[:, None] - known).min(1) <= _SMEAR).all()
+    are_known = are_near and shown.max() > _SMEAR and not np.isin(indices, known).all()
+    return bool(are_known) or {*palette} in _GREY_RAMPS or _is_blurred(shown[..., :1], known)
 
 
 def _is_blurred(pixels: Array, known: Array) -> bool:
     """Return whether most values of a mask fill no 2 x 2 pixels, as on interpolated edges.
 
-    The best JPEG quality leaves too few such values, but scatters nearly white pixels.
+    The best JPEG quality, or a palette of few greys, leaves too few such values, but has ripples.
     """
     if pixels.dtype != np.uint8 or pixels.max() < 2 * _SMEAR:
         return False
@@ -169,7 +180,28 @@ def _is_blurred(pixels: Array, known: Array) -> bool:
     thin = np.setdiff1d(labels, [*solid, *known])
     is_binary = not ((labels > _SMEAR) & (np.abs(255.0 - labels) > _SMEAR)).any()
     has_ripples = is_binary and ((thin > _SMEAR) & (thin < 255)).any()
-    return bool(has_ripples) or len(thin) >= max(_MIN_EDGE_VALUES, len(solid))
+    has_edges = len(thin) >= max(_MIN_EDGE_VALUES, len(solid))
+    return bool(has_ripples) or has_edges or _has_specks(pixels, known)
+
+
+def _has_specks(pixels: Array, known: Array) -> bool:
+    """Return whether the greys that are close to a more frequent one mostly form tiny specks.
+
+    A real label such as 1 beside 0 and 255 forms regions or lines instead, or is declared.
+    """
+    from scipy import ndimage
+
+    if has_colours(pixels):
+        return False
+    greys = pixels[..., 0]
+    counts = np.bincount(greys.ravel())
+    is_minor = (counts > 0) & (counts < ndimage.maximum_filter1d(counts, 2 * _SMEAR + 1))
+    minor = np.flatnonzero(is_minor)
+    if not len(minor) or np.isin(minor, known & 255).any():
+        return False
+    parts = (ndimage.label(greys == value, np.ones((3, 3, 3)))[0] for value in minor)
+    sizes = np.concatenate([np.bincount(part.ravel())[1:] for part in parts])
+    return bool(2 * sizes[sizes <= _SPECK].sum() > sizes.sum())
 
 
 def _sharpen(pixels: Array, known: Array, where: str) -> Array:

@@ -12,6 +12,8 @@ from p2pftl.data.cohort import Catalogue, DataSource, Sample, Shard
 from p2pftl.data.sources.boxes import BoxSample
 from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
 from p2pftl.data.sources.profiles import find_classes
+from p2pftl.data.volumes.accounts import VoxelOutcome
+from p2pftl.data.volumes.picture_masks import are_too_close_for_jpeg, list_written_labels
 from p2pftl.importing.imported_data import ImportedData, Row
 from p2pftl.importing.layouts.names import name_table
 from p2pftl.importing.starter.sites import SiteTwins
@@ -155,6 +157,17 @@ def make_untested_error(
         f"name the right ones, as in --classes '{example}', or keep them by --classes {ALL_CLASSES}"
     )
     return DataError(codes.AMBIGUOUS_LAYOUT, problem, where="data", fix=fix)
+
+
+def check_structures_are_no_shades(data: ImportedData, catalogue: Catalogue) -> None:
+    """Raise E335 if some masks were compressed, and others may have kept shades as labels."""
+    patterns = data.keys.get("structures", {}).values()
+    labels = [label for pattern in patterns for label in list_written_labels([pattern])[:1]]
+    is_smeared = any(VoxelOutcome.SMEARED in note for note in catalogue.notes)
+    if is_smeared and are_too_close_for_jpeg(labels):
+        problem = f"some masks were compressed: are all of {join_names(labels)} structures?"
+        fix = f"name the right ones, as in --classes 255, or keep them by --classes {ALL_CLASSES}"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where="data", fix=fix)
 
 
 def _list_test_samples(shards: Mapping[str, Shard]) -> list[Sample]:

@@ -158,6 +158,8 @@ class _Trial:
         scenario = self._load(study)
         source = scenario.data.source
         catalogue = list_scenario_samples(scenario, {})
+        if not has_chosen_classes:
+            summary.check_structures_are_no_shades(data, catalogue)
         patients = len({sample.patient for sample in catalogue.samples})
         study = replace(study, patients=patients, has_patients=catalogue.group != "image")
         shards, todo = _divide(self._load(study), catalogue, patients)

@@ -310,3 +310,37 @@ def test_colour_that_jpeg_has_faded_is_no_further_label(tmp_path: Path) -> None:
     save(tmp_path / "mask.jpg", mask)
     found = read_picture_mask(tmp_path / "mask.jpg", None, "", ["#0000ff"])
     assert [*found.names.values()] == ["#0000ff"]
+
+
+@pytest.mark.parametrize("greys", [8, 256])
+def test_masks_of_the_best_jpeg_quality_with_own_palettes_give_one_structure(
+    tmp_path: Path, greys: int
+) -> None:
+    def encode(mask: Any) -> Image.Image:
+        lossy = io.BytesIO()
+        Image.fromarray(np.uint8(255) * (mask == 1)).save(lossy, "JPEG", quality=100)
+        return Image.open(lossy).quantize(greys)
+
+    cohort = read(start_source(write_pictures(tmp_path / "data", encode=encode)))
+    assert cohort.structures == ("label 255",)
+    np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS == 1)
+
+
+@pytest.mark.parametrize(
+    ("step", "declared", "labels"), [(3, (), [255]), (1, (), [1, 255]), (3, ("1",), [1, 255])]
+)
+def test_faint_value_is_a_label_only_if_it_is_connected_or_declared(
+    tmp_path: Path, step: int, declared: Any, labels: list[int]
+) -> None:
+    pixels = np.pad(np.full((16, 16), 255, np.uint8), 8)
+    pixels[4, ::step] = 1
+    save(tmp_path / "mask.png", pixels)
+    assert [*read_picture_mask(tmp_path / "mask.png", None, "", declared).names] == labels
+
+
+def test_close_labels_beside_compressed_masks_need_a_choice(tmp_path: Path) -> None:
+    data = write_pictures(tmp_path / "data", encode=np.array([0, 254, 255], np.uint8).take)
+    Image.fromarray(np.uint8(255) * (MASKS[0] > 0)).save(data / "masks/0.jpg")
+    (data / "masks/0.png").unlink()
+    with pytest.raises(DataError, match=r"E335 .*254 and 255"):
+        start_source(data)
