@@ -31,6 +31,7 @@ from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sampl
 from p2pftl.importing.layouts.image_folder import MASK, ImageFolder, list_image_folder
 from p2pftl.importing.layouts.label_tables import TableReader, read_tables
 from p2pftl.importing.layouts.mask_pairs import STATE_THE_PAIRS
+from p2pftl.importing.layouts.names import name_table
 from p2pftl.importing.nnunet import NNUNET_FILE, import_nnunet, is_nnunet_folder
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.patients import add_origins
@@ -70,10 +71,17 @@ def import_folder(folder: Path, options: ImportOptions) -> ImportedData:
     files = [root] if is_npz(root) else list_table_paths(str(root))
     _check_is_downloaded(files, str(folder))
     tables = read_tables(files, options.table)
-    data = _import_labels(root, files, tables, options)
-    if data.rows and data.id_column == "file":
-        cases = ImageFolder(root, files, {}).select_images(root / row["file"] for row in data.rows)
-        data = add_origins(data, TableReader(cases, tables, options, data.is_dicom))
+    try:
+        data = _import_labels(root, files, tables, options)
+        if data.rows and data.id_column == "file":
+            cases = ImageFolder(root, files, {}).select_images(
+                root / row["file"] for row in data.rows
+            )
+            data = add_origins(data, TableReader(cases, tables, options, data.is_dicom))
+    except DataError as error:
+        for path in {Path(table.name) for table in tables} - {options.table}:
+            error.where = error.where.replace(str(path), f"{root}: {name_table(path)}")
+        raise
     if data.use in ("images", "labelled_volumes"):
         data = replace(data, rows=[*_list_files_of_folders(data, files)])
     _check_options_are_used(data, tables, options)

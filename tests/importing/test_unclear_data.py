@@ -48,8 +48,12 @@ def test_finding_with_uncertain_cases_stays_a_target_and_is_named_as_a_to_do(tmp
 def test_names_of_tables_are_shown_without_a_patients_name_or_number(tmp_path):
     for k in range(12):
         write_file(tmp_path / f"data/{'ab'[k % 2]}/{k}.png", make_noise(k))
-    write_file(tmp_path / "data/Müller Erika 4711_metadata.csv", "day,dose\n1,2")
+    write_file(tmp_path / "data/Müller Erika 4711_metadata.csv", "day,dose\n100,200")
     write_file(tmp_path / "data/ErikaLabels4711.csv", "file,site\na/0.png,north")
     details = str(write_starter_scenario(str(tmp_path / "s"), tmp_path / "data").details)
     assert "*_metadata.csv" in details
     assert not any(text in details for text in ("Müller", "Erika", "4711"))
+    write_file(tmp_path / "data/Erika.csv", "day,dose\n1,2")  # both numbers could name a file
+    with pytest.raises(DataError, match="E335") as caught:
+        import_folder(tmp_path / "data", ImportOptions())
+    assert "Erika" not in str(caught.value)
