@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -19,6 +20,7 @@ from p2pftl.importing.layouts.names import name_table
 from p2pftl.importing.starter.sites import SiteTwins
 
 ALL_CLASSES = "all"
+_OMISSION = re.compile(r"(?<! are) left out: ")  # as in "3 of 9 files left out: masks"
 
 Line = tuple[str, str]
 """A topic such as "patients", and the text about it."""
@@ -119,14 +121,14 @@ def describe_omissions(data: ImportedData, notes: Sequence[str] = ()) -> Iterato
     """
     texts = [*dict.fromkeys([*map(str, data.notes), *notes])]
     for text in texts:
-        if " left out: " in text:
+        if _OMISSION.search(text):
             code, _, rest = text.partition(" ")
             yield "left out", f"{rest.replace(' left out: ', ': ')} ({code})"
     tables = Counter(map(name_table, data.unused_tables))
     if names := [name if n == 1 else f"{n} tables {name}" for name, n in tables.items()]:
         yield "not used", f"{', '.join(names)}; --labels and --label-column name a CSV table"
     for text in texts:
-        if " left out: " not in text and NO_PATIENTS_NAMED not in text:
+        if not _OMISSION.search(text) and NO_PATIENTS_NAMED not in text:
             code, _, rest = text.partition(" ")
             yield "note", f"{rest} ({code})"
 
