@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable
 from typing import TypeVar
 
@@ -24,3 +24,8 @@ def collect_values(pairs: Iterable[tuple[Key, Item]]) -> defaultdict[Key, set[It
     for key, value in pairs:
         values[key].add(value)
     return values
+
+
+def take_most_common(pairs: Iterable[tuple[Key, Item]]) -> dict[Key, Item]:
+    """Map each key to the value with which it occurs most often."""
+    return dict(pair for pair, _ in reversed(Counter(pairs).most_common()))

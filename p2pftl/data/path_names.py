@@ -69,10 +69,5 @@ def list_folders_along_path(folder: Path, root: Path) -> list[tuple[str, Path]]:
         place = named[-1][1]
         if place.suffix.lower() == ".zip" and part == place.stem:
             named.pop()
-        named.append((get_folder_or_zip_name(place / part), place / part))
+        named.append((re.sub(r"(?i)\.zip$", "", part), place / part))
     return named[1:]
-
-
-def get_folder_or_zip_name(path: Path) -> str:
-    """Return the name of a folder, or that of a zip file without ".zip"."""
-    return path.stem if path.suffix.lower() == ".zip" else path.name

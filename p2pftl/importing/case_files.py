@@ -20,6 +20,7 @@ from p2pftl.data.cells import normalize_category
 from p2pftl.data.coco_file import read_coco_file
 from p2pftl.data.columns import read_cell
 from p2pftl.data.findings import DataWarning
+from p2pftl.data.grouping import take_most_common
 from p2pftl.data.import_record import get_record_path, is_imported, read_import_record
 from p2pftl.data.manifest import ORIGIN_COLUMNS, read_json
 from p2pftl.data.tables import read_table
@@ -127,7 +128,7 @@ def list_differences(data: ImportedData, path: Path) -> Iterator[DataWarning]:
             for number, cells in table.lines
             if cells[key] in found
         }
-        usual = dict(pair for pair, _ in reversed(Counter(pairs.values()).most_common()))
+        usual = take_most_common(pairs.values())
         renamed = {old: new for old, new in usual.items() if new not in usual}
         if column not in ("label", *ORIGIN_COLUMNS) or "targets" in data.keys:
             renamed = {}  # measured values and paths have no other names

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,6 +21,7 @@ from p2pftl.data.cells import normalize_category
 from p2pftl.data.cohort import Catalogue, Sample, Window
 from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import DataWarning, WarningCollector
+from p2pftl.data.grouping import take_most_common
 from p2pftl.data.image_file import FORMATS
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.npz_file import is_npz
@@ -190,7 +191,8 @@ class Volumes(VolumeSource):
         return replace(catalogue, samples=tuple(replace(one, nested=nested) for one in cases))
 
     def _list_volumes(self, listing: CaseList, finder: VolumeFinder) -> Listing:
-        patterns = self._choose_patterns()
+        self._check_structures()
+        patterns = self.structures
         reader = CaseReader(patterns, self.automatic_masks)
         decoder = CaseDecoder(reader, self._spacing, self._window, self.open_cache())
         finder.unit = "images" if self.pictures else "volumes"
@@ -261,8 +263,8 @@ class Volumes(VolumeSource):
             DataError: E3xx; E341 if files have changed since they were listed
         """
         cases = cast("Sequence[_CaseSample]", samples)
+        names = tuple(self.structures)
         if not cases:
-            names = tuple(self.structures)
             return VolumeCohort(
                 [], [], np.ones((0, len(names)), bool), self._spacing, self._window, names
             )
@@ -274,7 +276,6 @@ class Volumes(VolumeSource):
             volumes.append(decoded.arrays["image"])
             masks.append(decoded.arrays["labels"])
             originals.append(decoder.get_original_masks(decoded, own.contoured))
-        names = tuple(decoder.reader.patterns)
         contoured = np.array([np.isin(names, own.contoured) for own in cases])
         return VolumeCohort(
             volumes,
@@ -411,8 +412,8 @@ class Volumes(VolumeSource):
         )
         return [cases[k] for k in used]
 
-    def _choose_patterns(self) -> dict[str, str]:
-        """Return the regular expression that matches each structure's mask names.
+    def _check_structures(self) -> None:
+        """Check the patterns of the structures, and the keys that name them.
 
         Raises:
             DataError: E333 for missing or unknown structures, or an invalid regular expression
@@ -443,7 +444,6 @@ class Volumes(VolumeSource):
             fix = suggest_name(strangers[0], texts)
         if problem:
             raise DataError(codes.INVALID_LABEL, problem, where="data.structures", fix=fix)
-        return texts
 
 
 def _holds_only_pictures(path: str) -> bool:
@@ -455,9 +455,9 @@ def _holds_only_pictures(path: str) -> bool:
 def _observe_mask_style(cases: Sequence[_ListedCase], declared: MaskStyle) -> MaskStyle:
     """Complete the declared form of the masks by the form that most of them have."""
     facts = [own.facts for own in cases]
-    labels = _take_most_common(pair for own in facts for pair in own.values.items())
-    palette = _take_most_common(pair for own in facts for pair in own.palette)
-    suffixes = _take_most_common(
+    labels = take_most_common(pair for own in facts for pair in own.values.items())
+    palette = take_most_common(pair for own in facts for pair in own.palette)
+    suffixes: dict[str, Any] = take_most_common(
         (get_suffix(own.files.file), get_suffix(mask))
         for own in cases
         for mask in own.files.masks
@@ -472,11 +472,6 @@ def _observe_mask_style(cases: Sequence[_ListedCase], declared: MaskStyle) -> Ma
         "suffixes": {key: own for key, own in suffixes.items() if key in (*SUFFIXES, *FORMATS)},
         "separate": any(own.has_separate_files for own in facts),
     }
-
-
-def _take_most_common(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
-    """Map each key to the value with which it occurs most often."""
-    return dict(pair for pair, _ in reversed(Counter(pairs).most_common()))
 
 
 def _find_listed_structures(case: Case, patterns: Mapping[str, str]) -> set[str]:

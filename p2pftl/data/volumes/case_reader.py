@@ -120,7 +120,7 @@ def find_picture_files(case: Case, finder: VolumeFinder) -> VolumeFiles:
     if is_volume_file(case.image):
         problem = "the file is a volume, but data.pictures is set"
         raise DataError(codes.UNREADABLE_IMAGE, problem, where=case.where, fix="remove the key")
-    names = dict(zip(case.masks, case.mask_names or ("",), strict=True))
+    names = dict(zip(case.masks, case.mask_names, strict=True))
     return VolumeFiles(
         case.where,
         case.image,
