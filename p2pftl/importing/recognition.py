@@ -22,21 +22,23 @@ from p2pftl.data.findings import SkipReason, summarize_skip_reasons
 from p2pftl.data.import_record import list_unlisted_files
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.npz_file import is_npz
-from p2pftl.data.path_names import SPLIT_WORD, find_matching_word, is_image, split_words
+from p2pftl.data.path_names import MASK_WORD, SPLIT_WORD, find_matching_word, is_image, split_words
 from p2pftl.data.tables import Table
-from p2pftl.data.volumes.cases import NNUNET_FILE, is_nnunet_folder
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.formats import is_volume_file
 from p2pftl.importing.arrays import import_archive
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
-from p2pftl.importing.layouts.image_folder import ImageFolder, list_image_folder
+from p2pftl.importing.layouts.image_folder import MASK, ImageFolder, list_image_folder
 from p2pftl.importing.layouts.label_tables import TableReader, read_tables
+from p2pftl.importing.layouts.mask_pairs import STATE_THE_PAIRS
+from p2pftl.importing.layouts.names import name_table
+from p2pftl.importing.nnunet import NNUNET_FILE, import_nnunet, is_nnunet_folder
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.patients import add_origins
 from p2pftl.importing.picture_masks import STRAY_FILES
 from p2pftl.importing.pictures import import_pictures
 from p2pftl.importing.scans import SAMPLED_FILES, import_scans
-from p2pftl.importing.volume_masks import import_nnunet, import_volume_masks
+from p2pftl.importing.volume_masks import import_volume_masks
 
 STRAY_SHARE = 0.1  # images up to this fraction of the main format are ignored as previews or icons
 _PICTURE = "image"
@@ -69,16 +71,26 @@ def import_folder(folder: Path, options: ImportOptions) -> ImportedData:
     files = [root] if is_npz(root) else list_table_paths(str(root))
     _check_is_downloaded(files, str(folder))
     tables = read_tables(files, options.table)
-    data = _import_labels(root, files, tables, options)
-    if data.rows and data.id_column == "file":
-        cases = ImageFolder(root, files, {}).select_images(root / row["file"] for row in data.rows)
-        data = add_origins(data, TableReader(cases, tables, options, data.is_dicom))
+    try:
+        data = _import_labels(root, files, tables, options)
+        if data.rows and data.id_column == "file":
+            cases = ImageFolder(root, files, {}).select_images(
+                root / row["file"] for row in data.rows
+            )
+            data = add_origins(data, TableReader(cases, tables, options, data.is_dicom))
+    except DataError as error:
+        for path in {Path(table.name) for table in tables} - {options.table}:
+            error.where = error.where.replace(str(path), f"{root}: {name_table(path)}")
+        raise
     if data.use in ("images", "labelled_volumes"):
         data = replace(data, rows=[*_list_files_of_folders(data, files)])
     _check_options_are_used(data, tables, options)
     unused = [Path(table.name) for table in tables if Path(table.name) not in data.tables]
     unused += [file for file in files if _is_unreadable_table(file, data)]
-    return _count_unused_files(replace(data, unused_tables=unused), files)
+    data = _count_unused_files(replace(data, unused_tables=unused), files)
+    if data.is_unlabelled and not options.task:
+        _check_has_no_masks(data)
+    return data
 
 
 def _import_labels(
@@ -99,7 +111,7 @@ def _import_labels(
             return import_nnunet(root, nnunet[0])
         if scans and (data := import_volume_masks(root, files, scans, tables, options)):
             return data
-    kind = _choose_format(kinds, options.source, str(root))
+    kind = _choose_format(kinds, options, str(root))
     if kind == _PICTURE:
         folder = list_image_folder(root, files, options.classes)
         return import_pictures(TableReader(folder, tables, options))
@@ -158,21 +170,25 @@ def _sort_by_format(files: Sequence[Path]) -> dict[str, list[Path]]:
     }
 
 
-def _choose_format(kinds: Mapping[str, Sequence[Path]], source: str | None, where: str) -> str:
+def _choose_format(kinds: Mapping[str, Sequence[Path]], options: ImportOptions, where: str) -> str:
     """Return the folder's main file format, ignoring a few stray files of other formats."""
     most = max(map(len, kinds.values()))
     strays = {kind: min(STRAY_FILES, STRAY_SHARE * most) for kind in kinds}
     strays[_PICTURE] = STRAY_SHARE * most
     main = [kind for kind, files in kinds.items() if len(files) > strays[kind]]
-    wanted = {"images": _PICTURE, "dicom": _DICOM, "labelled_volumes": _VOLUME}.get(source or "")
+    wanted = {"images": _PICTURE, "dicom": _DICOM, "labelled_volumes": _VOLUME}.get(
+        options.source or ""
+    )
     if wanted and kinds[wanted]:
         return wanted
     if len(main) == 1:
         return main[0]
+    if options.task == "segmentation" and _VOLUME in main:
+        return _VOLUME
     if main:
         counts = " and ".join(format_count(len(kinds[kind]), kind) for kind in main)
         problem = f"the folder mixes {counts}"
-        fix = "give a folder with one of these formats"
+        fix = "give a folder with one format, or add --task segmentation for volume files"
     else:
         problem = "the folder contains no images, DICOM or NIfTI files"
         fix = "unpack archives other than zip; for other formats see docs/how-to/data.md"
@@ -203,6 +219,23 @@ def _check_options_are_used(
         problem = "the cases have no paths in which to search for patients"
         fix = "remove the option"
         raise DataError(codes.PATIENT_IDENTITY, problem, where="--patient-pattern", fix=fix)
+
+
+def _check_has_no_masks(data: ImportedData) -> None:
+    """Raise E335 if the only labels of the images are masks that could not be paired with them."""
+    reasons = [
+        reason
+        for file, reason in data.left_out.items()
+        if reason == MASK or find_matching_word(file.name, MASK_WORD)
+    ]
+    if len(reasons) > STRAY_FILES:
+        problem = (
+            f"{len(reasons):,} files seem to be masks, but cannot be paired with one image each"
+        )
+        fix = f"{STATE_THE_PAIRS}; or add --task classification to enter classes instead"
+        if _OTHER_FORMAT in reasons:
+            fix = f"convert them to the format of the images, {fix}"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=fix)
 
 
 def _is_unreadable_table(file: Path, data: ImportedData) -> bool:

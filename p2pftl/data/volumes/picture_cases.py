@@ -12,7 +12,6 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.findings import (
     DataWarning,
     WarningCollector,
-    make_import_error,
 )
 from p2pftl.data.npz_file import COUNT_CAP, is_npz, read_array, read_array_shapes
 from p2pftl.data.path_names import (
@@ -21,11 +20,9 @@ from p2pftl.data.path_names import (
     find_matching_word,
     normalise_path,
 )
-from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.data.volumes.cases import (
     Case,
     CaseList,
-    is_nnunet_folder,
     list_cases,
     make_missing_mask_error,
 )
@@ -48,21 +45,20 @@ def list_picture_cases(path: str, table: str | None, notes: WarningCollector) ->
     """
     root = normalise_path(path)
     if is_npz(root):
-        listing = _choose_training_part(list_archive_cases(root, path, notes))
-    elif table or root.suffix.lower() in TABLE_SUFFIXES or is_nnunet_folder(root):
+        listing = list_archive_cases(root, path, notes)
+        parts, findings = choose_training_part({case.split for case in listing.cases})
+        cases = [replace(one, split=parts.get(one.split, one.split)) for one in listing.cases]
+        notes.findings += findings
+    else:
         listing = list_cases(path, table, notes)
-        cases: list[Case] = []
+        cases = []
         for case in listing.cases:
             with notes.skip_on_error("cases", file=case.image):
                 cases += expand_archive(case, listing.names_patients, notes)
-        findings = tuple(one for one in listing.findings if one.code != codes.NOT_HOUNSFIELD)
-        listing = replace(listing, cases=tuple(cases), findings=findings)
-    else:
-        raise make_import_error("no table pairs the pictures with their masks", path)
-    if not listing.cases:
+    if not cases:
         fix = "name the arrays of an .npz file train_images and train_masks"
         raise notes.make_no_usable_data_error("picture with a mask", path, fix)
-    return listing
+    return replace(listing, cases=tuple(cases))
 
 
 def expand_archive(case: Case, is_named: bool, notes: WarningCollector) -> list[Case]:
@@ -164,14 +160,13 @@ def _read_patient_arrays(
     return patients
 
 
-def _choose_training_part(listing: CaseList) -> CaseList:
-    """Train on the part val if there is no part train, and ignore a part that holds all cases."""
-    parts = {case.split for case in listing.cases}
+def choose_training_part(parts: set[str]) -> tuple[dict[str, str], list[DataWarning]]:
+    """Return the given parts that must be renamed so that some cases train, and any warning.
+
+    A part that holds all cases is ignored. Otherwise the part val replaces a missing part train.
+    """
     if parts & {"train", ""}:
-        return listing
+        return {}, []
     if len(parts) < 2:
-        cases = [replace(case, split="") for case in listing.cases]
-        return replace(listing, cases=(*cases,))
-    cases = [replace(case, split=case.split.replace("val", "train")) for case in listing.cases]
-    findings = (*listing.findings, DataWarning(codes.INVALID_MANIFEST, _VAL_TRAINS))
-    return replace(listing, cases=(*cases,), findings=findings)
+        return dict.fromkeys(parts, ""), []
+    return {"val": "train"}, [DataWarning(codes.INVALID_MANIFEST, _VAL_TRAINS)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -12,11 +13,14 @@ from p2pftl.data.cohort import Catalogue, DataSource, Sample, Shard
 from p2pftl.data.sources.boxes import BoxSample
 from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
 from p2pftl.data.sources.profiles import find_classes
+from p2pftl.data.volumes.accounts import VoxelOutcome
+from p2pftl.data.volumes.picture_masks import are_too_close_for_jpeg, list_written_labels
 from p2pftl.importing.imported_data import ImportedData, Row
+from p2pftl.importing.layouts.names import name_table
 from p2pftl.importing.starter.sites import SiteTwins
 
-MAX_NAMED_TABLES = 5  # more tables may be one for each patient, whose name they could have
 ALL_CLASSES = "all"
+_OMISSION = re.compile(r"(?<! are) left out: ")  # as in "3 of 9 files left out: masks"
 
 Line = tuple[str, str]
 """A topic such as "patients", and the text about it."""
@@ -117,20 +121,14 @@ def describe_omissions(data: ImportedData, notes: Sequence[str] = ()) -> Iterato
     """
     texts = [*dict.fromkeys([*map(str, data.notes), *notes])]
     for text in texts:
-        if " left out: " in text:
+        if _OMISSION.search(text):
             code, _, rest = text.partition(" ")
             yield "left out", f"{rest.replace(' left out: ', ': ')} ({code})"
-    # Only a table outside the cases' own folders is named, because others may be of one patient.
-    tables = data.unused_tables
-    files = [data.path / row.get("file", "") for row in data.rows]
-    common = [table for table in tables if all(file.is_relative_to(table.parent) for file in files)]
-    names = [table.name for table in common if len(tables) <= MAX_NAMED_TABLES]
-    if others := len(tables) - len(names):
-        names.append(format_count(others, "further table" if names else "table"))
-    if names:
+    tables = Counter(map(name_table, data.unused_tables))
+    if names := [name if n == 1 else f"{n} tables {name}" for name, n in tables.items()]:
         yield "not used", f"{', '.join(names)}; --labels and --label-column name a CSV table"
     for text in texts:
-        if " left out: " not in text and NO_PATIENTS_NAMED not in text:
+        if not _OMISSION.search(text) and NO_PATIENTS_NAMED not in text:
             code, _, rest = text.partition(" ")
             yield "note", f"{rest} ({code})"
 
@@ -161,6 +159,17 @@ def make_untested_error(
         f"name the right ones, as in --classes '{example}', or keep them by --classes {ALL_CLASSES}"
     )
     return DataError(codes.AMBIGUOUS_LAYOUT, problem, where="data", fix=fix)
+
+
+def check_structures_are_no_shades(data: ImportedData, catalogue: Catalogue) -> None:
+    """Raise E335 if some masks were compressed, and others may have kept shades as labels."""
+    patterns = data.keys.get("structures", {}).values()
+    labels = [label for pattern in patterns for label in list_written_labels([pattern])[:1]]
+    is_smeared = any(VoxelOutcome.SMEARED in note for note in catalogue.notes)
+    if is_smeared and are_too_close_for_jpeg(labels):
+        problem = f"some masks were compressed: are all of {join_names(labels)} structures?"
+        fix = f"name the right ones, as in --classes 255, or keep them by --classes {ALL_CLASSES}"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where="data", fix=fix)
 
 
 def _list_test_samples(shards: Mapping[str, Shard]) -> list[Sample]:
