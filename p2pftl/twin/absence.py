@@ -62,17 +62,18 @@ import math
 from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum, auto
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import numpy as np
 
 from p2pftl.core import events
 from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges, scatter_ranges
+from p2pftl.learning.interfaces import Task
+from p2pftl.topology.graph import CLOUD, Topology
+from p2pftl.twin.interfaces import DeviceStatus, SharedModel
 from p2pftl.twin.settings import ProtocolSettings
+from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader
-
-if TYPE_CHECKING:
-    from p2pftl.twin.twin import Twin
 
 
 class Role(IntEnum):
@@ -130,12 +131,16 @@ NO_REPLY = -1
 class AbsenceRule:
     """Give one twin its role in each round, and keep its `Attendance` up to date.
 
+    Args:
+        relays: see `Exchange`
+
     Attributes:
         reported: the cause in the twin's last `RoleChanged` event
     """
 
-    def __init__(self, twin: Twin) -> None:
+    def __init__(self, twin: AbsenceHost, *, relays: bool) -> None:
         self._twin = twin
+        self._relays = relays
         self.reported = Cause.PRESENT
 
     def apply(self, cause: Cause) -> None:
@@ -209,7 +214,7 @@ class AbsenceRule:
         current = twin.get_round()
         is_outdated = round > current.number or twin.attendance.late_training is not None
         # An exchange that relays gives every twin the same result, whatever its own model.
-        if is_outdated and not twin.exchange.relays:
+        if is_outdated and not self._relays:
             self.apply(Cause.BEHIND)
         current.number = round
         current.is_late = True
@@ -296,6 +301,96 @@ class AbsenceRule:
             return False
         _, senders, _ = twin.find_partners(round)
         return not senders and bool(twin.topology.in_neighbours(twin.name, round))
+
+
+@dataclass
+class RoundState:
+    """State of a twin's current round. Times are seconds on its own clock.
+
+    Attributes:
+        degree: number of peers that the twin sends to
+        model_before: ranges and values of the twin's `ModelDelta` before training. They are kept
+            only in a run with a `duration`.
+        sent_at: end of the local training, when the messages to the partners are sent
+        sent: whether the round's updates and upload have their receipts; see `Twin.phase`
+        expected_senders: peers whose messages the twin waits for
+        arrival_times: when this twin's message reached each receiver, according to the receipts
+        closes: deadline for messages of peers
+        cloud_deadline: deadline for the cloud's reply, or -inf if no reply is expected
+        upload_number: message number of the upload, see `make_message_number`
+        cloud_reply: the cloud's reply, None until it has arrived
+        device_status: status of the device that this round's messages carry
+        cause: the reason for the twin's `role`. Only `AbsenceRule` changes it.
+        is_late: whether the partners moved on without this twin, in any role. It then uses their
+            updates although they did not use its own.
+        has_trained: whether local training has taken a step
+        head_start: the seconds that the twin saves by sending its late training again. Its partners
+            are still training meanwhile, so it waits longer for them.
+    """
+
+    number: int
+    degree: int
+    directed: bool
+    model_before: tuple[Ranges, Vector] | None = None
+    started_at: float = 0.0
+    sent_at: float = 0.0
+    sent: bool = False
+    expected_senders: frozenset[str] = frozenset()
+    arrival_times: dict[str, float] = field(default_factory=dict)
+    closes: float = 0.0
+    cloud_deadline: float = -math.inf
+    upload_number: int = -1
+    cloud_reply: ReceivedUpdate | None = None
+    bytes_sent: int = 0
+    training_samples: int = 0
+    device_status: DeviceStatus = field(default_factory=DeviceStatus)
+    cause: Cause = Cause.PRESENT
+    is_late: bool = False
+    has_trained: bool = False
+    head_start: float = 0.0
+
+    @property
+    def role(self) -> Role:
+        """The twin's part in this round."""
+        return ROLES[self.cause]
+
+    @property
+    def takes_cloud_model(self) -> bool:
+        """Whether the cloud has sent a model that the twin may adopt."""
+        reply = self.cloud_reply
+        if reply is None or reply.header.withheld or self.role is Role.SITS_OUT:
+            return False
+        # Since its upload, the twin may have joined its partners in a later round than the cloud's.
+        return self.number <= max(reply.header.round, reply.header.last_merged)
+
+    @property
+    def is_upload_lost(self) -> bool:
+        """Whether the twin's upload to the cloud was reported lost."""
+        return self.sent and self.upload_number >= 0 and CLOUD not in self.arrival_times
+
+
+class AbsenceHost(Protocol):
+    """The interface that `Twin` provides to its `AbsenceRule`."""
+
+    name: str
+    task: Task
+    settings: ProtocolSettings
+    topology: Topology
+    attendance: Attendance
+    completed: int
+    shared_model: SharedModel
+    shared_ranges: Ranges
+
+    @property
+    def vector(self) -> Vector: ...
+
+    def set_vector(self, vector: Vector) -> None: ...
+
+    def get_round(self) -> RoundState: ...
+
+    def find_partners(self, round: int) -> tuple[tuple[str, ...], tuple[str, ...], bool]: ...
+
+    def emit(self, output: events.Event) -> None: ...
 
 
 def has_left(settings: ProtocolSettings, twin: str, round: int) -> bool:

@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from p2pftl.core.params import Vector
 from p2pftl.learning.interfaces import AlgorithmState, CurrentData, LocalTrainingResult, Task
-from p2pftl.twin.absence import Attendance, Role
+from p2pftl.twin.absence import Attendance, Role, RoundState
 from p2pftl.twin.checkpoint import ModelDelta
-from p2pftl.twin.messaging import RoundState
 from p2pftl.twin.settings import ProtocolSettings
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from p2pftl.core.params import (
 )
 from p2pftl.core.utils.state_codec import join_byte_chunks, pack_state, unpack_state
 from p2pftl.learning.interfaces import AlgorithmState, CurrentData, OptimizerState
-from p2pftl.twin.absence import Attendance, Cause, CloudAttendance, LateTraining
+from p2pftl.twin.absence import Attendance, Cause, CloudAttendance, LateTraining, RoundState
 from p2pftl.twin.cloud_interfaces import CoordinatorMemory
 from p2pftl.twin.interfaces import (
     AggregatorState,
@@ -34,7 +34,7 @@ from p2pftl.twin.interfaces import (
     SharedModel,
     WeightedUpdate,
 )
-from p2pftl.twin.messaging import RoundState, StartedTraining
+from p2pftl.twin.messaging import StartedTraining
 from p2pftl.twin.transport.mailbox import MailboxState, ReceivedUpdate, SeenMessages
 from p2pftl.twin.transport.messages import MessageHeader
 

@@ -24,9 +24,9 @@ from p2pftl.core.params import (
     scatter_ranges,
 )
 from p2pftl.learning.interfaces import CurrentData, Task
+from p2pftl.twin.absence import RoundState
 from p2pftl.twin.cloud_interfaces import Upload
 from p2pftl.twin.interfaces import AggregatorState, WeightedUpdate
-from p2pftl.twin.messaging import RoundState
 from p2pftl.twin.security.update_filter import (
     TOO_MANY_SAMPLES,
     filter_models,

@@ -45,7 +45,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import numpy.typing as npt
@@ -54,78 +54,12 @@ from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Ranges, Vector, scatter_ranges
 from p2pftl.learning.interfaces import CurrentData, Teacher
-from p2pftl.topology.graph import CLOUD, Topology
-from p2pftl.twin.absence import ROLES, Cause, Role
-from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd, SharedModel, WeightedUpdate
+from p2pftl.topology.graph import Topology
+from p2pftl.twin.absence import Role, RoundState
+from p2pftl.twin.interfaces import EdgeEnd, SharedModel, WeightedUpdate
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate, keep_latest_updates
 from p2pftl.twin.transport.messages import MAX_HEADER_NUMBER, MessageHeader, hash_payload
-
-
-@dataclass
-class RoundState:
-    """State of a twin's current round. Times are seconds on its own clock.
-
-    Attributes:
-        degree: number of peers that the twin sends to
-        model_before: ranges and values of the twin's `ModelDelta` before training. They are kept
-            only in a run with a `duration`.
-        sent_at: end of the local training, when the messages to the partners are sent
-        sent: whether the round's updates and upload have their receipts; see `Twin.phase`
-        expected_senders: peers whose messages the twin waits for
-        arrival_times: when this twin's message reached each receiver, according to the receipts
-        closes: deadline for messages of peers
-        cloud_deadline: deadline for the cloud's reply, or -inf if no reply is expected
-        upload_number: message number of the upload, see `make_message_number`
-        cloud_reply: the cloud's reply, None until it has arrived
-        device_status: status of the device that this round's messages carry
-        cause: the reason for the twin's `role`. Only `AbsenceRule` changes it.
-        is_late: whether the partners moved on without this twin, in any role. It then uses their
-            updates although they did not use its own.
-        has_trained: whether local training has taken a step
-        head_start: the seconds that the twin saves by sending its late training again. Its partners
-            are still training meanwhile, so it waits longer for them.
-    """
-
-    number: int
-    degree: int
-    directed: bool
-    model_before: tuple[Ranges, Vector] | None = None
-    started_at: float = 0.0
-    sent_at: float = 0.0
-    sent: bool = False
-    expected_senders: frozenset[str] = frozenset()
-    arrival_times: dict[str, float] = field(default_factory=dict)
-    closes: float = 0.0
-    cloud_deadline: float = -math.inf
-    upload_number: int = -1
-    cloud_reply: ReceivedUpdate | None = None
-    bytes_sent: int = 0
-    training_samples: int = 0
-    device_status: DeviceStatus = field(default_factory=DeviceStatus)
-    cause: Cause = Cause.PRESENT
-    is_late: bool = False
-    has_trained: bool = False
-    head_start: float = 0.0
-
-    @property
-    def role(self) -> Role:
-        """The twin's part in this round; see `p2pftl.twin.absence`."""
-        return ROLES[self.cause]
-
-    @property
-    def takes_cloud_model(self) -> bool:
-        """Whether the cloud has sent a model that the twin may adopt."""
-        reply = self.cloud_reply
-        if reply is None or reply.header.withheld or self.role is Role.SITS_OUT:
-            return False
-        # Since its upload, the twin may have joined its partners in a later round than the cloud's.
-        return self.number <= max(reply.header.round, reply.header.last_merged)
-
-    @property
-    def is_upload_lost(self) -> bool:
-        """Whether the twin's upload to the cloud was reported lost."""
-        return self.sent and self.upload_number >= 0 and CLOUD not in self.arrival_times
 
 
 @dataclass(frozen=True)

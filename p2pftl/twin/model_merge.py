@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 from p2pftl.core import events
 from p2pftl.core.params import Vector, gather_ranges, weighted_sum
 from p2pftl.topology.graph import CLOUD
-from p2pftl.twin.absence import NO_REPLY, Role
-from p2pftl.twin.interfaces import DecodedPayload, WeightedUpdate
+from p2pftl.twin.absence import NO_REPLY, AbsenceHost, AbsenceRule, Role
+from p2pftl.twin.algorithm_runner import AlgorithmRunner
+from p2pftl.twin.checkpoint import ModelDelta
+from p2pftl.twin.interfaces import DecodedPayload, SharedModel, WeightedUpdate
 from p2pftl.twin.merging import (
     align_update_to_shared_parameters,
     build_merged_event,
@@ -19,12 +21,27 @@ from p2pftl.twin.merging import (
 )
 from p2pftl.twin.messaging import make_message_number, weight_updates
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
-
-if TYPE_CHECKING:
-    from p2pftl.twin.twin import Twin
+from p2pftl.twin.twin_parts import Exchange
 
 
-def take_current_model(twin: Twin, now: float) -> None:
+class MergeHost(AbsenceHost, Protocol):
+    """The interface that `Twin` provides for a merge."""
+
+    absence: AbsenceRule
+    algorithms: AlgorithmRunner
+    exchange: Exchange[Any]
+    model: ModelDelta
+    last_merged: dict[str, int]
+    recent_teachers: list[WeightedUpdate]
+
+    def take_messages(self) -> list[ReceivedUpdate]: ...
+
+    def set_shared_model(self, merged: SharedModel) -> None: ...
+
+    def finish_round(self, t: float, received: int, *, is_left_out: bool = False) -> None: ...
+
+
+def take_current_model(twin: MergeHost, now: float) -> None:
     """End a round with the cloud's model, or else with that of the peers.
 
     A twin that sits out has neither, and so keeps its own model.
@@ -42,7 +59,7 @@ def take_current_model(twin: Twin, now: float) -> None:
         merge.finish(0)
 
 
-def _read_models(twin: Twin, now: float) -> Iterator[ReceivedUpdate]:
+def _read_models(twin: MergeHost, now: float) -> Iterator[ReceivedUpdate]:
     """Yield the round's messages with the model that the exchange finds in each."""
     current = twin.get_round()
     for message in twin.take_messages():
@@ -68,7 +85,7 @@ class ModelMerge:
         updates: the models that the twin may use, with their mixing weights
     """
 
-    def __init__(self, twin: Twin, now: float, messages: list[ReceivedUpdate]) -> None:
+    def __init__(self, twin: MergeHost, now: float, messages: list[ReceivedUpdate]) -> None:
         self._twin = twin
         self._now = now
         self._messages = messages

@@ -53,7 +53,7 @@ from p2pftl.learning.interfaces import (
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
-from p2pftl.twin.absence import AbsenceRule, Attendance, Cause, Role
+from p2pftl.twin.absence import AbsenceRule, Attendance, Cause, Role, RoundState
 from p2pftl.twin.algorithm_runner import AlgorithmRunner
 from p2pftl.twin.checkpoint import (
     EMPTY_VECTOR,
@@ -69,7 +69,6 @@ from p2pftl.twin.interfaces import Bytes, SharedModel, WeightedUpdate
 from p2pftl.twin.merging import align_aggregator_state, next_round, scale_training, score_twin_model
 from p2pftl.twin.message_checks import find_round_limit
 from p2pftl.twin.messaging import (
-    RoundState,
     StartedTraining,
     check_arrived_in_time,
     collect_teachers,
@@ -161,7 +160,6 @@ class Twin:
         self.seq = 0
         self.last_merged: dict[str, int] = {}
         self.attendance = Attendance()
-        self.absence = AbsenceRule(self)
         self.current_round: RoundState | None = None
         self.started_training: StartedTraining | None = None
         self.retired = False
@@ -169,6 +167,7 @@ class Twin:
         self.endpoint = Endpoint(keys, settings, topology)
         self.description = dict(description or {})
         self.exchange = exchange(self)
+        self.absence = AbsenceRule(self, relays=self.exchange.relays)
         self.attack_hooks = attack_hooks(self) if attack_hooks else AttackHooks()
         self._outputs: list[io.Output] = []
         # Receiver of each update or upload that awaits its receipt, by message number.

@@ -80,8 +80,8 @@ from p2pftl.policies.exchanges.tree_parts import (
     Wave,
 )
 from p2pftl.twin import io
-from p2pftl.twin.absence import Role
-from p2pftl.twin.messaging import RoundState, make_round_header_template
+from p2pftl.twin.absence import Role, RoundState
+from p2pftl.twin.messaging import make_round_header_template
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.transport.value_checks import MAX_VALUE
 from p2pftl.twin.twin import Twin

@@ -24,8 +24,9 @@ from p2pftl.topology import topologies
 from p2pftl.topology.incidents import Crash, Leave, Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.twin import io
+from p2pftl.twin.absence import RoundState
 from p2pftl.twin.cloud_interfaces import Upload
-from p2pftl.twin.messaging import RoundState, make_round_header_template
+from p2pftl.twin.messaging import make_round_header_template
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.twin import Twin
 from tests.support.history import check_history
