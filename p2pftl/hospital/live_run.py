@@ -16,10 +16,7 @@ from typing import TypeVar
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import Notice, RunFinished, RunPlanned
-from p2pftl.core.findings import (
-    Finding,
-    Level,
-)
+from p2pftl.core.findings import Finding, Level
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.experiments.runner.evaluation import describe_test_set, is_evaluated
 from p2pftl.experiments.runner.event_sinks import EventSink
@@ -30,11 +27,7 @@ from p2pftl.experiments.runner.model_card import (
 )
 from p2pftl.experiments.runner.public_model import choose_twin_for_public_model
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
-from p2pftl.experiments.runner.run_pass import (
-    ExecutionOutcome,
-    RunObserver,
-    decide_status,
-)
+from p2pftl.experiments.runner.run_pass import ExecutionOutcome, RunObserver, decide_status
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.hospital.membership.source_model import (
     OMITTED_KEY,

@@ -16,10 +16,7 @@ from typing import Any
 from p2pftl.core import codes, events
 from p2pftl.core.errors import DataError, P2pftlError, UsageError
 from p2pftl.core.events.facts import LiveSiteInfo
-from p2pftl.core.findings import (
-    Finding,
-    Level,
-)
+from p2pftl.core.findings import Finding, Level
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.log_file import LogFile
 from p2pftl.core.utils.progress import track_activity

@@ -11,9 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import CheckpointError, UsageError
-from p2pftl.core.findings import (
-    Finding,
-)
+from p2pftl.core.findings import Finding
 from p2pftl.experiments.api.models import Model, PathOrText, load_model
 from p2pftl.experiments.api.tables import make_table
 from p2pftl.experiments.inference import trained_model
@@ -22,10 +20,7 @@ from p2pftl.reporting.report.narrative import describe_cloud_result
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.results import event_log
-from p2pftl.reporting.results.evaluation.headline import (
-    Headline,
-    read_headline_score,
-)
+from p2pftl.reporting.results.evaluation.headline import Headline, read_headline_score
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.summary import SUMMARY_FILE, read_metrics

@@ -13,13 +13,7 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
-from p2pftl.core.findings import (
-    Finding,
-    Level,
-    format_findings,
-    read_findings,
-    select_findings,
-)
+from p2pftl.core.findings import Finding, Level, format_findings, read_findings, select_findings
 from p2pftl.core.utils.log_file import collect_versions
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import track_activity

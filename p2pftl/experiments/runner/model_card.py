@@ -9,11 +9,7 @@ from typing import Any
 
 from p2pftl import __version__
 from p2pftl.core import codes
-from p2pftl.core.findings import (
-    Finding,
-    Level,
-    select_findings,
-)
+from p2pftl.core.findings import Finding, Level, select_findings
 from p2pftl.data.bags import Pooling
 from p2pftl.data.cohort import Cohort, DataSource, Sample
 from p2pftl.data.sources.domains import Domains

@@ -15,19 +15,12 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import SinkPolicy
-from p2pftl.core.findings import (
-    Finding,
-    Level,
-)
+from p2pftl.core.findings import Finding, Level
 from p2pftl.core.plugins.trust import is_trust_granted
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import label_activities, track_activity
 from p2pftl.data.cache import workers
-from p2pftl.experiments.runner.checkpoints import (
-    check_resumable,
-    check_same_data,
-    is_complete,
-)
+from p2pftl.experiments.runner.checkpoints import check_resumable, check_same_data, is_complete
 from p2pftl.experiments.runner.event_sinks import EventSink, OpenedSink, check_sinks
 from p2pftl.experiments.runner.finalize import RunOutcome, finish_run, log_outcome, read_outcome
 from p2pftl.experiments.runner.run_folder import (

@@ -13,11 +13,7 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import RoundDone, RunFinished, RunPlanned
-from p2pftl.core.findings import (
-    Finding,
-    Level,
-    select_findings,
-)
+from p2pftl.core.findings import Finding, Level, select_findings
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.core.utils.progress import ROUNDS_TITLE, track_activity
 from p2pftl.experiments.runner.attack_impact import AttackImpactCheck

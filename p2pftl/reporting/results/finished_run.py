@@ -10,11 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pftl.core import codes
-from p2pftl.core.findings import (
-    Finding,
-    Level,
-    read_findings,
-)
+from p2pftl.core.findings import Finding, Level, read_findings
 from p2pftl.core.metrics import MetricSet
 from p2pftl.reporting.results.checks import assess, parse_note
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding

@@ -14,10 +14,7 @@ from scipy import stats
 import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
-from p2pftl.core.findings import (
-    Finding,
-    Level,
-)
+from p2pftl.core.findings import Finding, Level
 from p2pftl.core.intervals import average_sites, estimate_auroc
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.analysis.folds import join_folds

@@ -14,9 +14,7 @@ from statistics import fmean
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.core.findings import (
-    Finding,
-)
+from p2pftl.core.findings import Finding
 from p2pftl.core.intervals import Estimate, average_estimates
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.experiments.comparison.analysis.predictions import (

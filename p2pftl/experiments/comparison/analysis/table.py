@@ -12,11 +12,7 @@ from functools import cached_property
 import numpy as np
 
 from p2pftl.core import codes
-from p2pftl.core.findings import (
-    Finding,
-    Level,
-    sort_findings,
-)
+from p2pftl.core.findings import Finding, Level, sort_findings
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.utils.terminal_text import format_count, replace_patient_noun
 from p2pftl.experiments.comparison.analysis.findings import merge_findings

@@ -9,9 +9,7 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, describe_os_error
-from p2pftl.core.findings import (
-    format_findings,
-)
+from p2pftl.core.findings import format_findings
 from p2pftl.core.metrics import HEADLINE_SIZE
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.experiments.comparison.analysis.gap import describe_gap_to_pooled

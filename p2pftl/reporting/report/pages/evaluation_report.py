@@ -8,26 +8,17 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.events import RunPlanned
-from p2pftl.core.findings import (
-    Level,
-    sort_findings,
-)
+from p2pftl.core.findings import Level, sort_findings
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.utils.terminal_text import pluralize
 from p2pftl.reporting.report.figures.catalog import list_test_figures
-from p2pftl.reporting.report.headline_text import (
-    Interval,
-    format_estimate,
-)
+from p2pftl.reporting.report.headline_text import Interval, format_estimate
 from p2pftl.reporting.report.narrative import describe_detections, list_classifier_rates
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.report.pages import detection, performance, verdict
 from p2pftl.reporting.results.chance import describe_chance_caveat
 from p2pftl.reporting.results.checks import TEST_CHECKS, Check, Rule
-from p2pftl.reporting.results.evaluation.headline import (
-    AUROC,
-    Headline,
-)
+from p2pftl.reporting.results.evaluation.headline import AUROC, Headline
 from p2pftl.reporting.results.evaluation.predictions import MAX_SUBGROUPS
 from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.finished_run import RunRecord

@@ -7,10 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pftl.core import codes
-from p2pftl.core.findings import (
-    Finding,
-    Level,
-)
+from p2pftl.core.findings import Finding, Level
 from p2pftl.core.utils.terminal_text import replace_patient_noun
 from p2pftl.reporting.results import audit, privacy
 from p2pftl.reporting.results.finished_run import RunRecord

@@ -8,17 +8,13 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
-from p2pftl.core.findings import (
-    sort_findings,
-)
+from p2pftl.core.findings import sort_findings
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.reporting.report import narrative
 from p2pftl.reporting.report.figures.catalog import list_run_figures
 from p2pftl.reporting.report.figures.curves import CurveChart
 from p2pftl.reporting.report.figures.figure import Figure
-from p2pftl.reporting.report.headline_text import (
-    describe_scope,
-)
+from p2pftl.reporting.report.headline_text import describe_scope
 from p2pftl.reporting.report.page import allow_script, render_page
 from p2pftl.reporting.report.pages import (
     benefit,

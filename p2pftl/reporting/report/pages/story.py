@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from p2pftl.core.findings import (
-    Level,
-    select_findings,
-)
+from p2pftl.core.findings import Level, select_findings
 from p2pftl.reporting.report.narrative import describe_incident
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count, format_sentence

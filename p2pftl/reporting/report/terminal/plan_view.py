@@ -11,11 +11,7 @@ from rich.text import Text
 
 from p2pftl.core.events import RunPlanned
 from p2pftl.core.events.facts import SourceTaskInfo, TopologyInfo
-from p2pftl.core.findings import (
-    Level,
-    format_findings,
-    select_findings,
-)
+from p2pftl.core.findings import Level, format_findings, select_findings
 from p2pftl.reporting.report.terminal.console import TerminalConsole, make_rich_table
 from p2pftl.reporting.results.checks import assess
 from p2pftl.reporting.results.evaluation.confounding import assess_site_confounding

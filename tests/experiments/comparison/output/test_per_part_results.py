@@ -11,10 +11,7 @@ import numpy as np
 import pytest
 
 from p2pftl.core import codes
-from p2pftl.core.findings import (
-    Finding,
-    Level,
-)
+from p2pftl.core.findings import Finding, Level
 from p2pftl.experiments.comparison.analysis.run_results import RunResult
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.output.html_report import ComparisonInfo, render_comparison_page

@@ -13,10 +13,7 @@ import pytest
 from safetensors.numpy import load_file, save
 
 from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
-from p2pftl.core.findings import (
-    Finding,
-    Level,
-)
+from p2pftl.core.findings import Finding, Level
 from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.experiments.runner import run as runner
 from p2pftl.experiments.runner.run_pass import RunObserver
