@@ -180,11 +180,8 @@ def _warn_of_stranded_twins(
     scenario: Scenario, rule: RobustAggregator, rounds: Sequence[Senders], network: SimulatedNetwork
 ) -> Iterator[str]:
     """Yield a warning if returning twins have too few current neighbours for a robust rule."""
-    clocks = (
-        (network.list_absent_rounds(), scenario.rounds),
-        (network.list_absent_seconds(), math.inf),
-    )
-    names = {name for clock in clocks for name in _find_stranded_twins(*clock, rounds, rule.needed)}
+    names = _find_stranded_twins(network.list_absent_rounds(), scenario.rounds, rounds, rule.needed)
+    names |= _find_stranded_twins(network.list_absent_seconds(), math.inf, rounds, rule.needed)
     if names and not (scenario.cloud or scenario.exchange):
         yield (
             f"{join_names(sorted(names))} may end behind the others: to catch up after an absence,"
