@@ -61,17 +61,19 @@ def write_pictures(folder, **keys):
     ("keys", "may_leak"),
     [
         ({"block": 2}, True),
-        ({"group_pattern": "(.*)_"}, False),
+        ({"manifest": "cases.csv"}, False),
         ({"one_image_per_patient": True}, False),
     ],
 )
 def test_run_has_the_caveat_without_groups_or_a_declaration(tmp_path, keys, may_leak):
+    rows = [f"{'ab'[n // 24]}/{n // 2}_{n % 2}.png,{'ab'[n // 24]},{n // 2}" for n in range(48)]
+    (tmp_path / "cases.csv").write_text("\n".join(["file,label,patient", *rows]))
     run = run_locally(write_pictures(tmp_path, **keys), out=tmp_path / "run")
     assert run.summary["headline"]["may_leak"] == may_leak
     assert (MAY_LEAK in run.out) == (MAY_LEAK in run.page) == may_leak
     model = run.folder / "models/ct-01.safetensors"
     words = ["evaluate", str(model), str(tmp_path / "data"), "--out", str(tmp_path / "e")]
-    assert "48 images of 24 groups" in CliRunner().invoke(app, words).output
+    assert "48 images of 24 patients" in CliRunner().invoke(app, words).output
 
 
 @pytest.mark.slow
