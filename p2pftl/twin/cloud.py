@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import replace
-from statistics import median_high, median_low
+from statistics import median_low
 from typing import ClassVar
 
 import numpy as np
@@ -106,8 +106,9 @@ class Cloud:
         self.model: Vector = np.full(layout.size, np.nan, np.float32)
         self.merged_round = -1
         self.attendance = CloudAttendance()
-        # Class statistics are never outdated.
-        self._can_be_behind = can_outrun_cloud(settings) and MEMBER_COUNT not in layout.names
+        # Class statistics are never outdated, and gossip must not replace a robust rule.
+        has_last_word = MEMBER_COUNT in layout.names or coordinator.robust_rule is not None
+        self._can_be_behind = can_outrun_cloud(settings) and not has_last_word
         self.lasting_ranges = find_lasting_ranges(settings, layout)
         self.lasting_values: dict[str, Vector] = {}
         self.counted_rounds: dict[str, int] = {}
@@ -299,14 +300,26 @@ class Cloud:
                 uploads[name] = _convert_to_upload(update)
             elif upload := self.rebase_upload(update):
                 rebased[name] = upload
+        if self._can_be_behind:
+            names = self._select_by_round(
+                {name: one.header for name, one in offers.items()}, uploads.keys()
+            )
+            uploads = {name: _convert_to_upload(offers[name]) for name in names}
+            rebased = {name: one for name, one in rebased.items() if name not in uploads}
         # Alone, a few stragglers would have the weight of the whole federation.
-        if not uploads:
-            return {}
-        if self._can_be_behind:  # gossip keeps a twin current too, so the upload's round decides
-            round = median_high(offers[name].header.round for name in uploads)
-            timely = [name for name in offers if offers[name].header.round == round]
-            return {name: _convert_to_upload(offers[name]) for name in timely}
-        return uploads | rebased
+        return uploads | rebased if uploads else {}
+
+    def _select_by_round(self, offers: Mapping[str, MessageHeader], current: Set[str]) -> list[str]:
+        """Return the twins that the cloud or gossip has kept current, and that are in step."""
+        rounds = {
+            name: offer.round
+            for name, offer in offers.items()
+            if name in current or offer.round > self.merged_round
+        }
+        if len(rounds) < 2:  # a single twin may be ahead only because it has trained alone
+            return [*current]
+        usual = median_low(rounds.values())
+        return [name for name, round in rounds.items() if abs(round - usual) <= 1]
 
     def _find_late_majority(self, offers: Sequence[MessageHeader]) -> set[str]:
         """Return the twins that are slow or have trained beyond the cloud's model, if most are."""
@@ -442,8 +455,10 @@ class Cloud:
     def _update_model(self, reply: CoordinatorReply) -> None:
         """Store the aggregated model, or clear it if the strategy keeps one model per cluster."""
         headers = [self.uploads[name].header for name in reply.models]
-        timely = list(filter(self.attendance.is_current, headers)) or headers
-        self.merged_round = median_low(header.round for header in timely)
+        timely = list(filter(self.attendance.is_current, headers))
+        if self._can_be_behind:
+            timely = [header for header in headers if header.round > self.merged_round]
+        self.merged_round = median_low(header.round for header in timely or headers)
         self.attendance.merged_after = make_message_number(self.incarnation, self.seq)
         if len(reply.groups) > 1:
             self.model = np.full(self.layout.size, np.nan, np.float32)
@@ -486,9 +501,10 @@ class Cloud:
                 values = models[name]
             else:
                 model = self._get_model(name)
-                is_ahead = self.uploads[name].header.round > self.merged_round
-                ranges = () if is_ahead and self._can_be_behind else _find_known_ranges(model)
+                ranges = _find_known_ranges(model)
                 values = gather_ranges(model, ranges)
+            if self._can_be_behind and self.uploads[name].header.round > self.merged_round:
+                ranges = ()
             payload = self.settings.codecs["answer"].encode(values) if ranges else NO_PAYLOAD
             self.send_reply(t, name, "answer", ranges, payload)
             if ranges:

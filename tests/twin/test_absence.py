@@ -356,3 +356,10 @@ def test_cloud_averages_a_hybrid_twin_that_caught_up_by_gossip(tmp_path: Path) -
     run = build_run("hybrid", cloud=replace(SERVER, every=3), absent_rounds={"ct-04": [(2, 5)]})
     means = simulate(run, tmp_path).of(events.CloudMerged)
     assert ["ct-04" in mean.twins for mean in means] == [False, True, True, True]
+
+
+def test_hybrid_twin_that_is_too_slow_only_for_the_cloud_contributes(tmp_path: Path) -> None:
+    run = build_run(
+        "hybrid", pace=Synchronous(60.0), topology=Ring(twins=6).build(1), speeds={"ct-04": 0.5 / 4}
+    )
+    assert simulate(run, tmp_path).vectors["ct-01"][4] > 0.5
