@@ -79,7 +79,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         absent: the twins whose record missed a deadline, and from which none has come since
     """
 
-    relays: ClassVar[bool] = True
+    handles_roles: ClassVar[bool] = True
     replies_at_once: ClassVar[bool] = True
     state_types = (RecordExchangeState, SliceSelector, *REPLICATION_TYPES)
 

@@ -1,16 +1,19 @@
 """A twin's role in each round, which is the same under every method, simulated and live.
 
-    role         trains              sends       ends the round with
-    -----------  ------------------  ----------  ---------------------------------------------------
-    CONTRIBUTES  yes                 its model   the merge of its own and the received models
-    RESENDS      no, see rule 3      its model   the merge of its own and the received models
-    LISTENS      if it takes part    a header    the merge of its own and the received models
-    CATCHES_UP   unless absent       a header    the current model of its peers in place of its own
-    SITS_OUT     unless absent       a header    its own model
+    role         trains               sends       ends the round with
+    -----------  -------------------  ----------  ------------------------------------------------
+    CONTRIBUTES  yes                  its model   the merge of its own and the received models
+    RESENDS      no, see rule 3       its model   the merge of its own and the received models
+    LISTENS      no                   a header    the merge of its own and the received models
+    CATCHES_UP   unless `RETURNING`   a header    its peers' model, which discards its own training
+    SITS_OUT     unless `ABSENT`      a header    its own model
 
-The header tells the partners not to wait. A model from the cloud replaces the twin's own in every
-role except SITS_OUT. An `Exchange` is called only to send a model and to merge, so it need not know
-the roles. One that `relays` the values of other twins is called in every role.
+The header tells the partners not to wait. A twin that gets its role during a round may already have
+trained or sent. Unless it sits out, it takes a current model from the cloud instead of the above,
+and merges only the neighbours that are cut off from the cloud.
+
+An `Exchange` is called only to send a model and to merge, so it need not know the roles. It starts
+anew after a twin has caught up. Only one that `handles_roles`, such as a tree, is always called.
 
 A twin begins each round as a contributor. A `Cause` then moves it down this list, and never up. The
 table `ROLES` below has all causes, and only `AbsenceRule` applies them, by these five rules:
@@ -18,7 +21,7 @@ table `ROLES` below has all causes, and only `AbsenceRule` applies them, by thes
 1. **A twin that is behind takes the current model before it contributes.** A twin is *behind* if
    the others have merged rounds that its model lacks. Averaging that model would undo their
    training. Among peers, the twin therefore only receives until it has their model. The cloud
-   answers its upload, but does not average it. Class statistics are never behind.
+   answers its upload, but does not average it. The statistics of `gossip_lda` are never behind.
 2. **Nobody waits again for a twin that is known to be absent.** A twin is known to be absent if a
    message to it is reported lost. Peers learn this from their updates. The cloud *calls* a twin
    that it has missed, with an empty message in each round. Over a one-way link there is no such
@@ -133,15 +136,15 @@ class AbsenceRule:
     """Give one twin its role in each round, and keep its `Attendance` up to date.
 
     Args:
-        relays: see `Exchange`
+        handles_roles: see `Exchange`
 
     Attributes:
         reported: the cause in the twin's last `RoleChanged` event
     """
 
-    def __init__(self, twin: AbsenceHost, *, relays: bool) -> None:
+    def __init__(self, twin: AbsenceHost, *, handles_roles: bool) -> None:
         self._twin = twin
-        self._relays = relays
+        self._handles_roles = handles_roles
         self.reported = Cause.PRESENT
 
     def apply(self, cause: Cause) -> None:
@@ -214,8 +217,8 @@ class AbsenceRule:
         twin = self._twin
         current = twin.get_round()
         is_outdated = round > current.number or twin.attendance.late_training is not None
-        # An exchange that relays gives every twin the same result, whatever its own model.
-        if is_outdated and not self._relays:
+        # An exchange that handles the roles gives every twin a common result anyway.
+        if is_outdated and not self._handles_roles:
             self.apply(Cause.BEHIND)
         current.number = round
         current.is_late = True

@@ -167,7 +167,7 @@ class Twin:
         self.endpoint = Endpoint(keys, settings, topology)
         self.description = dict(description or {})
         self.exchange = exchange(self)
-        self.absence = AbsenceRule(self, relays=self.exchange.relays)
+        self.absence = AbsenceRule(self, handles_roles=self.exchange.handles_roles)
         self.attack_hooks = attack_hooks(self) if attack_hooks else AttackHooks()
         self._outputs: list[io.Output] = []
         # Receiver of each update or upload that awaits its receipt, by message number.
@@ -359,7 +359,7 @@ class Twin:
 
     def _shares_through_exchange(self) -> bool:
         current = self.get_round()
-        return current.degree > 0 and (current.role.sends_model or self.exchange.relays)
+        return current.degree > 0 and (current.role.sends_model or self.exchange.handles_roles)
 
     def _confirm(self, t: float, receipt: io.Receipt) -> None:
         """Process a delivery receipt, and continue once all of the round's receipts are in."""
@@ -575,7 +575,7 @@ class Twin:
         reply = current.cloud_reply
         if (reply is None or reply.header.is_call) and current.cloud_deadline > -math.inf:
             self.emit(events.CloudMissed(t=t, twin=self.name, round=current.number))
-        if self.exchange.relays or (current.role.merges and not current.takes_cloud_model):
+        if self.exchange.handles_roles or (current.role.merges and not current.takes_cloud_model):
             self.exchange.aggregate(t)
         else:
             take_current_model(self, t)

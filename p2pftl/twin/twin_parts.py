@@ -31,14 +31,14 @@ class Exchange(ABC, Generic[State]):
     None, NumPy arrays, tuples, lists, sets, dictionaries and dataclasses.
 
     Attributes:
-        relays: whether the protocol forwards the values of other twins. It is then called in every
-            role, and must itself respect `twin.get_round().role`.
+        handles_roles: True to be called in every role, for example to forward messages while the
+            twin sits out. The protocol must then itself respect `twin.get_round().role`.
         replies_at_once: whether a received message can cause a reply, even after the last round
         state_types: the custom dataclasses used in `State`. They are stored by class name, so
             choose names that p2pftl does not use.
     """
 
-    relays: ClassVar[bool] = False
+    handles_roles: ClassVar[bool] = False
     replies_at_once: ClassVar[bool] = False
     state_types: ClassVar[tuple[type, ...]] = ()
 

@@ -146,7 +146,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         served: name and incarnation of each neighbour that has been sent `result`
     """
 
-    relays: ClassVar[bool] = True
+    handles_roles: ClassVar[bool] = True
     replies_at_once: ClassVar[bool] = True
     state_types = (TreeExchangeState, TreeRoundState, TreeStatus, PartialMean)
 

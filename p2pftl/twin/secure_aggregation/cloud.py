@@ -73,7 +73,7 @@ class CloudSecureSum(Exchange[CloudSumState]):
         delivered: the roster for which the masked model was sent, or None if it was reported lost
     """
 
-    relays: ClassVar[bool] = True
+    handles_roles: ClassVar[bool] = True
     replies_at_once: ClassVar[bool] = True
     state_types = (CloudSumState, *CONTRIBUTOR_TYPES)
 

@@ -173,7 +173,7 @@ class TreeSum(Exchange[TreeSumState]):
             which the neighbour asked
     """
 
-    relays: ClassVar[bool] = True
+    handles_roles: ClassVar[bool] = True
     replies_at_once: ClassVar[bool] = True
     state_types = (
         TreeSumState, SumRound, TreeSumAttempt, TreeSumStatus, SubtreeAvailability,
