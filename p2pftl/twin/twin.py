@@ -166,6 +166,7 @@ class Twin:
         self.mailbox = Mailbox(settings.message_constraints(name, task.layout))
         self.endpoint = Endpoint(keys, settings, topology)
         self.description = dict(description or {})
+        self._build_exchange = exchange
         self.exchange = exchange(self)
         self.absence = AbsenceRule(self, handles_roles=self.exchange.handles_roles)
         self.attack_hooks = attack_hooks(self) if attack_hooks else AttackHooks()
@@ -579,6 +580,9 @@ class Twin:
             self.exchange.aggregate(t)
         else:
             take_current_model(self, t)
+            if current.role is Role.CATCHES_UP:  # the exchange's state is outdated like the model
+                self.exchange = self._build_exchange(self)
+                self.exchange.start()
 
     def _join_missed_round(self) -> None:
         """Skip to the partners' round if their updates show that they have moved on."""

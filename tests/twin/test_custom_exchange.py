@@ -106,3 +106,8 @@ def test_differences_are_not_taken_for_the_current_model(tmp_path: Path) -> None
     outcome = run_exchange(DifferenceExchange, tmp_path, absent_rounds={"ct-04": [(8, 11)]})
     assert {one.twin for one in outcome.of(events.MergeRejected)} == {"ct-04"}
     assert read_trace(outcome)[3].tolist() == [2, 2, 2, 3]
+
+
+def test_returning_twin_relays_nothing_from_before_its_absence(tmp_path: Path) -> None:
+    keys = {"topology": Line(twins=3).build(1), "absent_rounds": {"ct-02": [(2, ROUNDS - 1)]}}
+    assert read_trace(run_exchange(RelayExchange, tmp_path, **keys)).sum(axis=1).min() > ROUNDS - 1
