@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +14,10 @@ from examples.own_exchange import RelayExchange, RelaySum
 from p2pftl.core import codes, events
 from p2pftl.policies import Twin, Vector
 from p2pftl.policies.pace import Synchronous
+from p2pftl.reporting.results.missed_rounds import MissedRounds
 from p2pftl.topology.incidents import Crash, Join, Outage
 from p2pftl.topology.topologies import Complete, Line
+from tests.support.reporting.staged import staged
 from tests.support.toys import Outcome, simulate, toy
 from tests.support.tracer import Tracer, read_trace
 
@@ -111,3 +113,12 @@ def test_differences_are_not_taken_for_the_current_model(tmp_path: Path) -> None
 def test_returning_twin_relays_nothing_from_before_its_absence(tmp_path: Path) -> None:
     keys = {"topology": Line(twins=3).build(1), "absent_rounds": {"ct-02": [(2, ROUNDS - 1)]}}
     assert read_trace(run_exchange(RelayExchange, tmp_path, **keys)).sum(axis=1).min() > ROUNDS - 1
+
+
+def test_late_rounds_of_a_slow_twin_count_as_missed(tmp_path: Path) -> None:
+    outcome = run_exchange(MeanExchange, tmp_path, speeds={"ct-04": 0.5 / 5})
+    facts = {"twins": {name: {} for name in outcome.vectors}, "policies": {"exchange": "Custom"}}
+    missed = MissedRounds()
+    for event in (replace(staged()[0], facts=facts), *outcome.events):
+        missed.apply_event(event)
+    assert missed.count_by_twin(ROUNDS) == {"ct-04": {"pace.deadline": ROUNDS // 2}}

@@ -60,6 +60,8 @@ class MissedRounds:
                 self._add_skipped_rounds(event.twin, stop, event.t)
                 self._add_scripted_absence(event.twin, event.round)
                 self._close_round(event.twin, event.round, event.t)
+            case events.TrainingCarriedOver() if "exchange" in self._facts.policies:
+                self._add(event.twin, event.round - 1, "pace.deadline")  # its messages do not tell
             case events.Merged():
                 self._add_merge(event)
             case events.CloudMerged():
