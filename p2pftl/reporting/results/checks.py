@@ -30,7 +30,7 @@ from p2pftl.reporting.results.evaluation.headline import (
     may_divide_patients,
 )
 from p2pftl.reporting.results.evidence import Evidence
-from p2pftl.reporting.results.missed_rounds import describe_missed_rounds
+from p2pftl.reporting.results.missed_rounds import INTERRUPTIONS, describe_missed_rounds
 from p2pftl.reporting.results.privacy import describe_privacy_scope, list_noise_warnings
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
 from p2pftl.reporting.results.suspicion import abbreviate_names
@@ -215,13 +215,17 @@ def _check_missed_rounds(run: Evidence) -> Iterator[Finding]:
 def _describe_lagging_twins(run: Evidence) -> str:
     """Name the twins that are present at the end, but have not made up for their missed rounds."""
     state = run.state
-    hindered = state.missed_rounds.count_by_twin(state.rounds).keys() - state.influence.gone
+    hindered = {*state.missed_rounds.count_by_twin(state.rounds)}
+    hindered.update(*(one["twins"] for one in run.facts.incidents if one["kind"] in INTERRUPTIONS))
+    hindered -= state.influence.gone
+    need = (
+        "a denser graph" if run.facts.robustness.get("stranded") else "more rounds with the others"
+    )
     lags = {twin: lag for twin, lag in state.lags.find_lags().items() if twin in hindered}
     names = join_names(f"{twin} by about {lag:.0f}" for twin, lag in lags.items())
     return names and (
         f"the last models of some twins are behind the others: {names} of {state.rounds} rounds."
-        " To catch up, a twin needs partners that are still running, and a robust rule needs a"
-        " denser graph"
+        f" To catch up, they need {need}"
     )
 
 

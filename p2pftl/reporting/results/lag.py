@@ -1,7 +1,7 @@
 """Count the rounds of training in each model, to find the twins that end behind.
 
 Training adds one round to a model, and a merge averages the counts with the weights of the models.
-The mean of a cloud or a tree counts as current. Models are compared as they were after their last
+The mean of a cloud or a tree counts as current. Models are also compared as of their last
 merge, because training alone does not make up for the rounds of the other twins. The count is an
 estimate if a rule weighs each parameter differently.
 """
@@ -21,8 +21,10 @@ class LagTracker:
 
     def __init__(self, facts: PlanInfo) -> None:
         self._is_tree = facts.policies.get("exchange") == "tree"
-        # A site does not see other sites merge. With `knowledge`, the weights do not tell all.
+        # A site does not see other sites merge. With `knowledge`, the weights do not tell all, and
+        # push-sum merges updates of several rounds under one weight.
         self._is_known = facts.live is None and "knowledge" not in facts.policies
+        self._is_known &= facts.policies.get("aggregator") != "push_sum"
         self._current: defaultdict[str, float] = defaultdict(float)
         self._merged = dict.fromkeys(facts.twins, 0.0)
         self._sent: dict[tuple[str, int], float] = {}  # by twin and round
@@ -43,8 +45,12 @@ class LagTracker:
 
     def find_lags(self) -> dict[str, float]:
         """Return the lag in rounds of each twin that is known to be behind."""
-        most = max(self._merged.values(), default=0.0)
-        lags = {twin: most - rounds for twin, rounds in self._merged.items()}
+        most_merged = max(self._merged.values(), default=0.0)
+        most = max(self._current.values(), default=0.0)
+        lags = {
+            twin: max(most_merged - merged, most - self._current[twin])
+            for twin, merged in self._merged.items()
+        }
         return {twin: lag for twin, lag in lags.items() if lag >= MIN_LAG and self._is_known}
 
     def _average_counts(self, merge: events.Merged) -> float:

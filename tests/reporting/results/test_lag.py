@@ -79,3 +79,11 @@ def test_plan_and_run_name_the_same_twins_as_behind(case: str, tmp_path: Path) -
     for findings in (assess(Evidence(planned)), load_run(result.folder).findings):
         text = "".join(one.text for one in findings if one.code == codes.ENDS_BEHIND)
         assert [name for name in planned.rows if name in text] == expected
+
+
+@pytest.mark.slow
+def test_twin_that_returns_after_the_server_has_left_ends_behind(tmp_path: Path) -> None:
+    incidents = script_outages(["ct-02"]) + script_outages(["cloud"], at=3, until=None)
+    result = run_scenario(write_textbook_scenario(tmp_path, rounds=8, incidents=incidents))
+    [finding] = [one for one in load_run(result.folder).findings if one.code == codes.ENDS_BEHIND]
+    assert "ct-02 by about 5" in finding.text
