@@ -24,6 +24,7 @@ from p2pftl.reporting.results.evaluation.headline import (
     ALL_SITES_NOTE,
     BASELINE_TITLES,
     FEW_TEST_PATIENTS,
+    NO_VERDICT,
     SCOPE_TITLES,
     TRANSFER,
     classify_difference,
@@ -147,6 +148,8 @@ def _check_test_sets(run: Evidence) -> Iterator[Finding]:
             f"the test set matters: the score is {relations[gain.sign]} that of"
             f" {BASELINE_TITLES[name]} {scope}, but {relations[other.sign]} it {other_scope}"
         )
+        if headline.may_leak:
+            text += f" ({NO_VERDICT})"
         level = Level.WARNING if gain.sign == -other.sign else Level.NOTE
         yield Finding(codes.VERDICTS_DIFFER, level, text)
 

@@ -254,8 +254,8 @@ class ComparisonResults:
         """Judge a variant's verdicts, and the site confounding of its median seed."""
         if any(row.variant in names for names in self.disputes.values()):
             text = (
-                f"the test set matters: the comparison with {self.baseline} has one outcome within"
-                " sites and another on the common test set, so report both"
+                f"the test set matters: the difference from {self.baseline} is not the same within"
+                " sites as on the common test set, so report both"
             )
             yield Finding(codes.VERDICTS_DIFFER, Level.WARNING, text)
         if found := [run.confounding for run in self.list_runs(row.variant) if run.confounding]:
