@@ -33,8 +33,8 @@ table `ROLES` below has all causes, and only `AbsenceRule` applies them, by thes
    therefore in time.
 4. **A twin keeps its own model while it is absent**, and so for good if it has left.
 5. **The cloud can be behind too**, if the twins also gossip in synchronous rounds. It then averages
-   the uploads within one round of their median. A twin in a later round gets no model, and goes on
-   with its neighbours. One in an earlier round skips no further than the model that it gets. A
+   the uploads of the median round, and late ones. A twin in a later round gets no model, and goes
+   on with its neighbours. One in an earlier round skips no further than the model that it gets. A
    robust cloud always answers, because the twins' newer models may hold an attacker's.
 
 For example, A, B and C have finished ten rounds when D joins. D uploads a model with one round of

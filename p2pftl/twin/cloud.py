@@ -319,7 +319,7 @@ class Cloud:
         if len(rounds) < 2:  # a single twin may be ahead only because it has trained alone
             return [*current]
         usual = median_low(rounds.values())
-        return [name for name, round in rounds.items() if abs(round - usual) <= 1]
+        return [name for name, round in rounds.items() if round == usual]
 
     def _find_late_majority(self, offers: Sequence[MessageHeader]) -> set[str]:
         """Return the twins that are slow or have trained beyond the cloud's model, if most are."""
