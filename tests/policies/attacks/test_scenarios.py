@@ -124,7 +124,7 @@ def test_plan_warns_when_attackers_exceed_aggregator_tolerance(
 def test_plan_does_not_warn_when_aggregator_tolerates_attackers() -> None:
     found = describe()
     assert not found.pop("warnings")
-    ((tolerated,),) = found.values()
+    (tolerated,) = found["tolerates"]
     assert re.match("nnm.* 2 .* 6 ", tolerated)
     assert not describe("aggregator=median", "cloud=robust")["warnings"]
     in_turn = "attacks=[{use: ipm, twins: [ct-01], until: 5}, {use: ipm, twins: [ct-02], at: 5}]"
