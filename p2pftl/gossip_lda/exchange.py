@@ -167,8 +167,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             self.publish_statistics(now)
         if current.is_late:  # the twin has skipped to a later round, which has no timer yet
             self.twin.emit(io.SetTimer(max(now, current.closes), io.Deadline(current.number)))
-        # A twin that messages reach is slow and not absent, so its neighbours give it a last
-        # chance. The other twins wait for the calibration records of these neighbours.
+        # A twin that messages reach is slow and not absent, so it gets a last chance.
         if current.number + 1 >= self.twin.settings.rounds:
             self.absent -= current.arrival_times.keys() & self.store.list_missing(STATISTICS)
         self.is_waiting = True
@@ -186,7 +185,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         replica.drop_former_members()
         is_due = not current.degree or (now >= current.closes and not has_arrived)
         missing = set(self.store.list_missing(STATISTICS))
-        is_incomplete = replica.state.asked or missing - self.absent
+        is_incomplete = replica.state.asked or missing - self.absent or self._may_be_slow(missing)
         if is_incomplete and not (is_due or self.is_extended):
             return
         if current.degree:
@@ -220,6 +219,24 @@ class RecordExchange(Exchange[RecordExchangeState]):
         shares = {} if is_absent else self.merge(now).shares
         self.is_waiting = False
         twin.finish_round(now, len(shares.keys() - {twin.name}))
+
+    def _may_be_slow(self, missing: set[str]) -> bool:
+        """Return whether to wait once more, in the last round, for the `missing` twins.
+
+        Only a neighbour can tell a slow twin from an absent one, by a lost message. It then
+        publishes its last calibration record at once, which ends the wait of all other twins.
+        """
+        twin = self.twin
+        current = twin.get_round()
+        if not missing or current.number + 1 < twin.settings.rounds:
+            return False
+        receivers, _, _ = twin.find_partners(current.number)
+        unreachable = missing.intersection(receivers) - current.arrival_times.keys()
+        basis = self.calibration.compute_basis(self.store, is_final=True)
+        neighbours = (
+            one for name in missing for one in twin.topology.neighbours(name, current.number)
+        )
+        return not (unreachable or any(is_calibrated(self.store, one, basis) for one in neighbours))
 
     def _extend_deadline(self, now: float) -> None:
         """Give the other twins time to calibrate, because they also begin only now."""
