@@ -83,7 +83,7 @@ def import_dicom_masks(
 def import_volume_pairs(
     root: Path, files: Sequence[Path], options: ImportOptions
 ) -> ImportedData | None:
-    """Import volume files whose masks have their names, or return None without any.
+    """Import volume files whose masks have their names or folders, or return None without any.
 
     Raises:
         DataError: E335 if several folders hold masks of the same volumes
@@ -99,7 +99,7 @@ def import_volume_pairs(
         for image, own in pair_volumes(base, files, options.labels).items()
     ]
     if not rows:
-        return None
+        return None if options.labels else _import_patient_folders(root, files, depth=2)
     return _add_structures(ImportedData("volumes", root, "paired by their names or sizes", rows))
 
 
@@ -118,10 +118,17 @@ def _pair_by_references(root: Path) -> ImportedData:
     return _add_structures(ImportedData("volumes", root, "paired by their DICOM headers", rows))
 
 
-def _import_patient_folders(root: Path, scans: Sequence[Path]) -> ImportedData | None:
-    """Import one subfolder per patient with a volume and masks, or return None without them."""
+def _import_patient_folders(
+    root: Path, scans: Sequence[Path], depth: int = 1
+) -> ImportedData | None:
+    """Import one subfolder per case with a volume and masks, or return None without them.
+
+    Args:
+        depth: the level of the cases' folders, which is 2 below patients or sites
+    """
     base = _find_common_folder(root, scans)
-    names = {scan.relative_to(base).parts[0] for scan in scans if scan.parent != base}
+    paths = (scan.relative_to(base).parts for scan in scans)
+    names = {"/".join(parts[:depth]) for parts in paths if len(parts) > depth}
     folders = [base / name for name in sorted(names, key=natural_sort_key)]
     cases = [Case("", folder, folder, "") for folder in folders[:SAMPLED_CASES]]
     if sum(map(_has_volume_and_masks, cases)) < 2:  # some may lack masks

@@ -90,3 +90,14 @@ def test_volume_beside_dicom_files_gets_the_only_mask_of_its_size(tmp_path):
     write_volume(tmp_path / "other.nrrd", hu + 1)
     with pytest.raises(DataError, match="E333"):
         import_folder(tmp_path, options)
+
+
+def test_folders_of_visits_are_cases_of_their_patient(tmp_path):
+    hu, labels = make_volume(0)
+    for k in range(12):
+        for visit in ("baseline", "followup"):
+            write_volume(tmp_path / f"p{k}/{visit}/ct.nii.gz", hu)
+            write_volume(tmp_path / f"p{k}/{visit}/liver.nii.gz", np.uint8(labels > 0))
+    rows = import_folder(tmp_path, ImportOptions()).rows
+    assert len({row["mask"] for row in rows}) == 24
+    assert len({row["patient"] for row in rows}) == 12
