@@ -311,8 +311,9 @@ class Cloud:
 
     def _select_by_round(self, offers: Mapping[str, MessageHeader], current: Set[str]) -> list[str]:
         """Return the twins that the cloud or gossip has kept current, and that are in step."""
+        # A slow twin may count fewer rounds than the model from which it trained.
         rounds = {
-            name: offer.round
+            name: max(offer.round, self.merged_round + 1)
             for name, offer in offers.items()
             if name in current or offer.round > self.merged_round
         }
