@@ -531,7 +531,8 @@ class Cloud:
         """Build the header of the cloud's next message, which refers to no upload yet."""
         self.seq += 1
         reached = self._find_current_round()
-        if ranges and receiver in self.attendance.starts:  # a slow twin follows only a majority
+        # A slow twin follows only a majority, and so does one that may wait for its neighbours.
+        if ranges and (receiver in self.attendance.starts or self._can_be_behind):
             reached = median_low(self.latest_rounds.values())
         if self._can_be_behind:  # a twin may skip only the rounds whose training it receives
             reached = min(reached, self.merged_round) if ranges else -1
