@@ -58,9 +58,9 @@ def test_twin_that_never_reaches_the_server_fits_its_local_head(tmp_path: Path) 
     )
 
 
-def test_flooding_waits_for_a_missing_record_only_in_first_and_last_round(tmp_path: Path) -> None:
+def test_flooding_waits_for_a_missing_record_only_in_the_first_round(tmp_path: Path) -> None:
     result = run(tmp_path, "gossip_lda", {"kind": "leave", "twin": "ct-03", "at": 0.01}, rounds=5)
-    assert [done.t // 60 for done in result.of(events.RoundDone, "ct-01")] == [1, 1, 1, 1, 2]
+    assert [done.t // 60 for done in result.of(events.RoundDone, "ct-01")] == [1, 1, 1, 1, 1]
 
 
 def test_flooding_twin_that_has_left_by_round_merges_no_more(tmp_path: Path) -> None:
