@@ -55,7 +55,7 @@ def describe_robustness(
 ) -> StoredPlanInfo:
     """Summarise how many attackers the scenario tolerates, with warnings about weak points.
 
-    The result has one entry, `robustness`, with the sentence lists `tolerates`, `warnings` and
+    The result has one entry, `robustness`, with the sentence lists `tolerates`, `warnings` and any
     `stranded`. It is empty if the scenario has neither attacks nor robust aggregators.
 
     Args:
@@ -86,10 +86,14 @@ def describe_robustness(
         risks += _warn_of_skew(scenario, used, labels)
     risks += _warn_of_cloud(scenario, uploads)
     warnings = [*(f"{codes.NOT_ROBUST} {risk}" for risk in risks), *_warn_of_cut(scenario, rounds)]
-    stranded = (
-        [*_warn_of_stranded_twins(scenario, rule, rounds, network)] if rule and network else []
-    )
-    return {"robustness": {"tolerates": tolerated, "warnings": warnings, "stranded": stranded}}
+    facts = {"tolerates": tolerated, "warnings": warnings}
+    if (
+        rule
+        and network
+        and (stranded := [*_warn_of_stranded_twins(scenario, rule, rounds, network)])
+    ):
+        facts["stranded"] = stranded
+    return {"robustness": facts}
 
 
 def _count_uploads(scenario: Scenario, topology: Topology) -> int:
