@@ -18,6 +18,7 @@ from importlib import import_module
 __version__ = "0.5.0"
 # `open` is public too, but a star import of it would shadow the built-in.
 __all__ = ["Comparison", "Model", "Run", "compare", "load_model", "run"]
+_PUBLIC_MODULES = ("errors", "policies")
 
 logging.getLogger(__name__).addHandler(logging.NullHandler())
 
@@ -26,9 +27,11 @@ def __getattr__(name: str) -> object:
     """Import the public API lazily, so that commands and workers start quickly."""
     if name in (*__all__, "open"):
         return getattr(import_module("p2pftl.experiments.api"), name)
+    if name in _PUBLIC_MODULES:
+        return import_module(f"p2pftl.{name}")
     raise AttributeError(f"module 'p2pftl' has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:
     """List the public names for completion, without importing them."""
-    return [*__all__, "open", "__version__"]
+    return [*__all__, "open", *_PUBLIC_MODULES, "__version__"]

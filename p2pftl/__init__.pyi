@@ -1,3 +1,5 @@
+from p2pftl import errors as errors
+from p2pftl import policies as policies
 from p2pftl.experiments.api import Comparison as Comparison
 from p2pftl.experiments.api import Model as Model
 from p2pftl.experiments.api import Run as Run

@@ -14,6 +14,7 @@ from annotated_types import Ge, Gt, Interval, Le, Lt
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.core.plugins.given_objects import GivenObject
 from p2pftl.core.plugins.policy_files import NetworkFile, UserFunction
 from p2pftl.core.plugins.registry import FunctionOrName
 from p2pftl.core.plugins.requirements import Component, Conflict, Requires
@@ -38,7 +39,6 @@ Precision = Literal["fp32", "bf16"]
 Device = Literal["cpu", "cuda"]
 DeviceChoice = Literal["cpu", "cuda", "auto"]
 MAX_COVARIATE_INPUTS = 100  # private class statistics have 128 axes in all
-GIVEN_NETWORK = "p2pftl.learning.given_network:build"  # `use` of a Python object
 CLASSIFICATION_METRICS = MetricSet(
     (
         Metric("accuracy"),
@@ -177,8 +177,8 @@ class CustomModelSpec(ModelSpec):
         output: index or name of the output that holds the logits, if the network returns several
         arguments: arguments of the class or function, as a JSON object; not a key of the file,
             which has them beside the other keys
-        file: Python file that defines the network, or null for an installed package; not a key of
-            the file
+        file: Python file or object that defines the network, or null for an installed package; not
+            a key of the file
         is_saved: whether the weights come from a model file, so that the library must not download
             any; not a key of the file
     """
@@ -190,7 +190,7 @@ class CustomModelSpec(ModelSpec):
     std: tuple[Annotated[float, Gt(0)], ...] | None = None
     output: str | int | None = None
     arguments: str = field(default="{}", metadata={"key": False})
-    file: NetworkFile | None = field(default=None, metadata={"key": False})
+    file: NetworkFile | GivenObject | None = field(default=None, metadata={"key": False})
     is_saved: bool = field(default=False, metadata={"key": False})
 
     def __post_init__(self) -> None:

@@ -18,11 +18,11 @@ from pydantic_core import CoreSchema, core_schema
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError, suggest_name
-from p2pftl.core.plugins.policy_files import REFERENCE_PATTERN, NetworkFile, find_policy_file
+from p2pftl.core.plugins.given_objects import GivenObject
+from p2pftl.core.plugins.policy_files import REFERENCE_PATTERN, NetworkFile, find_user_function
 from p2pftl.core.plugins.trust import check_installed_network
 from p2pftl.core.utils.optional import format_install_command
 from p2pftl.learning.config import (
-    GIVEN_NETWORK,
     Backbone,
     CustomModelSpec,
     ModelSpec,
@@ -140,7 +140,7 @@ def _read_model(spec_class: type, value: object, info: ValidationInfo) -> object
     )
     arguments = {key: settings[key] for key in settings if key not in own_keys}
     file = _find_file(reference, folder or Path(), key)
-    if file is None and reference != GIVEN_NETWORK:  # which calls only what the user has passed
+    if file is None:
         try:
             check_installed_network(reference, arguments)
         except P2pftlError as error:
@@ -194,8 +194,8 @@ def _make_unknown_model_error(reference: str, key: str, more: Sequence[str] = ()
     )
 
 
-def _find_file(reference: str, folder: Path, key: str) -> NetworkFile | None:
-    """Return the Python file that defines a network, or None for an installed package.
+def _find_file(reference: str, folder: Path, key: str) -> NetworkFile | GivenObject | None:
+    """Return the Python file or object that defines a network, or None for an installed package.
 
     Args:
         reference: FILE:NAME or MODULE:NAME
@@ -211,7 +211,7 @@ def _find_file(reference: str, folder: Path, key: str) -> NetworkFile | None:
         problem = f"no package {package} is installed"
         raise make_validation_error(codes.USER_CODE_NOT_LOADED, problem, fix, at=(key,))
     try:
-        file, _ = find_policy_file(reference, folder)
+        return find_user_function(reference, folder).file
     except P2pftlError as error:
         fix = error.fix
         if module == package and "@" not in reference:
@@ -220,7 +220,6 @@ def _find_file(reference: str, folder: Path, key: str) -> NetworkFile | None:
             if command and error.problem.startswith("no file") and not fix.startswith("did"):
                 fix = f"{fix}, or if it is a package: {command}"
         raise make_validation_error(error.code, error.problem, fix, at=(key,)) from None
-    return NetworkFile(file.path, file.source)
 
 
 def _is_installed(package: str) -> bool:

@@ -481,7 +481,8 @@ class Scenario:
         for name, metric in zip(names, self.metrics, strict=True):
             settings = [str(value) for value in vars(metric).values()]
             key = name if names.count(name) == 1 else "_".join([name, *settings])
-            metrics[key] = metric
+            is_taken = metrics.get(key, metric) != metric  # by another class of the same name
+            metrics[f"{key}_{len(metrics) + 1}" if is_taken else key] = metric
         return metrics
 
     @property

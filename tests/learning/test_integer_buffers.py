@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,6 @@ from safetensors.torch import load
 from torch import Tensor, nn
 
 import p2pftl
-from p2pftl.scenario.notebook_code import write_module
 from tests.support.textbook import ROUNDS, read_inputs, run_scenario, write_textbook_scenario
 
 
@@ -41,7 +41,8 @@ def test_each_twin_saves_its_own_integer_buffers_such_as_batch_norm_counter(
     settings: dict[str, str], tmp_path: Path
 ) -> None:
     _, clients = read_inputs(write_textbook_scenario(tmp_path))
-    (tmp_path / "annealed.py").write_text(write_module({"Annealed": Annealed}))
+    imports = "import torch\nfrom torch import Tensor, nn\n"
+    (tmp_path / "annealed.py").write_text(imports + inspect.getsource(Annealed))
     model = {"use": "annealed:Annealed", "mean": [0], "std": [1]}
     result = run_scenario(write_textbook_scenario(tmp_path, model=model, **settings))
     for client in clients:

@@ -6,6 +6,7 @@ the order of its batches. The twins differ in size, and all other settings are t
 
 from __future__ import annotations
 
+import inspect
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -19,7 +20,6 @@ from torch import Tensor, nn
 
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.notebook_code import write_module
 from p2pftl.scenario.plan import compile_plan
 from tests.support.runs import CliResult, run_locally, write_scenario
 
@@ -101,7 +101,7 @@ def write_textbook_scenario(folder: Path, **changes: Any) -> Path:
         arrays[f"{part}_images"] = pixels.clip(0, 255).astype(np.uint8)
         arrays[f"{part}_labels"] = labels
     np.savez(folder / "data.npz", **arrays)
-    (folder / "network.py").write_text(write_module({"build_network": build_network}))
+    (folder / "network.py").write_text(f"from torch import nn\n{inspect.getsource(build_network)}")
     for name in ("feddyn", "moon", "ditto"):
         shutil.copy(EXAMPLES / f"{name}.py", folder)
     split = {"use": "dirichlet", "alpha": 1.0}

@@ -29,6 +29,8 @@ from typing import Any, TypeVar, cast
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, describe_os_error, suggest_name
+from p2pftl.core.plugins.fingerprints import is_library
+from p2pftl.core.plugins.given_objects import GivenObject, find_given_object, list_given_objects
 from p2pftl.core.plugins.trust import check_python_file
 from p2pftl.core.utils.optional import suggest_install
 
@@ -100,9 +102,9 @@ class NetworkFile(PolicyFile):
 
 @dataclass(frozen=True)
 class UserFunction:
-    """A reference to a user's function in a file next to the scenario, imported on first use."""
+    """A user's function: in a file next to the scenario and imported on first use, or an object."""
 
-    file: NetworkFile
+    file: NetworkFile | GivenObject
     name: str
 
     def __str__(self) -> str:
@@ -114,6 +116,8 @@ class UserFunction:
         Raises:
             ScenarioError: E139 if the file cannot be imported, E126 if it has no such function
         """
+        if isinstance(self.file, GivenObject):
+            return self.file.value
         module = import_policy_file(self.file)
         function = getattr(module, self.name, None)
         if not callable(function):
@@ -139,12 +143,11 @@ def get_policy_file(module_name: str) -> PolicyFile | None:
 
 
 def locate_error(error: BaseException) -> str:
-    """Return FILE:LINE of the innermost traceback frame in p2pftl or a user's policy file."""
+    """Return FILE:LINE of the innermost traceback frame in p2pftl or the user's code."""
     places = [
         f"{Path(frame.f_code.co_filename).name}:{line}"
         for frame, line in traceback.walk_tb(error.__traceback__)
-        if "p2pftl" in frame.f_code.co_filename
-        or get_policy_file(frame.f_globals.get("__name__", ""))
+        if "p2pftl" in frame.f_code.co_filename or not is_library(frame.f_globals.get("__name__"))
     ]
     return places[-1] if places else "outside p2pftl"
 
@@ -163,6 +166,8 @@ def find_policy_files(value: object) -> frozenset[PolicyFile]:
     """Recursively collect the user's policy files that `value` holds or takes classes from."""
     if isinstance(value, PolicyFile):
         return frozenset([value])
+    if isinstance(value, GivenObject):
+        return frozenset()
     file = get_policy_file(type(value).__module__)
     parts: Iterable[object] = ()
     if isinstance(value, Mapping):
@@ -184,7 +189,10 @@ def _call_after_import(files: frozenset[PolicyFile], function: Callable[[], T]) 
 
 
 def format_reference(policy: object) -> str:
-    """Return FILE:CLASS@sha256:HASH for a policy from a policy file, else ""."""
+    """Return FILE:CLASS@sha256:HASH for a policy from a policy file or a given class, else ""."""
+    for given in list_given_objects():
+        if given.value is type(policy):
+            return given.reference
     file = get_policy_file(type(policy).__module__)
     return f"{file.stem}:{type(policy).__name__}@sha256:{file.sha256}" if file else ""
 
@@ -233,6 +241,17 @@ def find_policy_file(reference: str, folder: Path) -> tuple[PolicyFile, str]:
     return file, name
 
 
+def find_user_function(reference: str, folder: Path) -> UserFunction:
+    """Resolve a reference to a function or network, without importing its file.
+
+    For arguments and errors see `find_policy_file`.
+    """
+    if given := find_given_object(reference):
+        return UserFunction(given, given.name)
+    file, name = find_policy_file(reference, folder)
+    return UserFunction(NetworkFile(file.path, file.source), name)
+
+
 def load_policy_class(reference: str, folder: Path, base: type) -> type:
     """Return the policy class that `reference` names.
 
@@ -245,6 +264,9 @@ def load_policy_class(reference: str, folder: Path, base: type) -> type:
         ScenarioError: E126 if the class is missing or does not implement `base`, E139 if the
             file is missing, has another hash or cannot be imported
     """
+    if given := find_given_object(reference):
+        check_policy_class(policy_class := cast("type", given.value), base)
+        return policy_class
     file, name = find_policy_file(reference, folder)
     module = import_policy_file(file)
     classes = {
@@ -338,7 +360,7 @@ def check_policy_class(policy_class: type, base: type) -> None:
         ScenarioError: E126 if it is not
     """
     if not (inspect.isclass(policy_class) and issubclass(policy_class, base)):
-        name = policy_class.__name__
+        name = getattr(policy_class, "__name__", type(policy_class).__name__)
         raise ScenarioError(
             codes.UNKNOWN_POLICY,
             f"{name} is not a subclass of {base.__name__}",

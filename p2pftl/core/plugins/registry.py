@@ -89,4 +89,4 @@ def get_policy_name(policy: object) -> str:
         for name, registered in list_policies(interface).items():
             if registered == value:
                 return name
-    return policy_class.__qualname__
+    return policy_class.__name__

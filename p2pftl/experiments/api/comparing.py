@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.plugins.given_objects import list_given_objects
 from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.core.utils.optional import require_extra
@@ -37,7 +38,6 @@ def compare(
     data: Mapping[Any, Any] | str | None = None,
     test: object = None,
     out: PathOrText | None = None,
-    classes: Mapping[str, object] | None = None,
     baseline: str | None = None,
     jobs: int | None = None,
     executor: Literal["local", "ray"] = "local",
@@ -47,7 +47,7 @@ def compare(
 ) -> Comparison:
     """Compare methods or variants over several seeds, as `p2pftl compare` does.
 
-    For `scenario`, `model`, `data`, `test`, `classes`, `trust` and `settings` see `run`. Finished
+    For `scenario`, `model`, `data`, `test`, `trust` and `settings` see `run`. Finished
     runs in `out` are kept, so the same call continues after an interrupt.
 
     Args:
@@ -59,8 +59,8 @@ def compare(
             turn
         out: folder for all runs and the report; None for runs/NAME-compare
         baseline: method or variant that the others are compared with; None for the first
-        jobs: number of parallel runs, each in a separate process; None for one per core. If `model`
-            exists only in this process, the runs execute here sequentially.
+        jobs: number of parallel runs, each in a separate process; None for one per core. With a
+            network, function or policy class as a Python object, the runs execute here in turn.
         executor: executor of each run, "local" or "ray"
         quiet: print only the result
 
@@ -81,7 +81,7 @@ def compare(
     # The comparison takes command-line options, so convert the Python arguments to that form.
     settings |= {"model": model, "data": data, "test": test}
     with (
-        resolve_scenario_arguments(source, settings, classes or {}, executor) as (file, overrides),
+        resolve_scenario_arguments(source, settings, executor) as (file, overrides),
         restore_torch_settings(),
         grant_trust(trust),
     ):
@@ -97,6 +97,7 @@ def compare(
             out=folder,
             methods=methods if isinstance(methods, str | None) else ",".join(methods),
             command="p2pftl.compare(...) in Python",
+            in_process=bool(list_given_objects()),
         )
         with nullcontext() if quiet else show_progress():
             outcome = run_comparison(options, partial(ComparisonProgress, quiet=quiet))

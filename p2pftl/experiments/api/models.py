@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, suggest_name
+from p2pftl.core.plugins.given_objects import GivenObject, provide_objects
 from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.experiments.api.images import UNIT_RANGE, ShapedArray, convert_batch
+from p2pftl.experiments.api.policy_objects import convert_objects
 from p2pftl.experiments.api.tables import make_table
 from p2pftl.experiments.inference import trained_model
 from p2pftl.learning.model_card import is_read_in_colour
@@ -28,7 +30,9 @@ PathOrText = str | PathLike[str]
 
 
 @show_notices()
-def load_model(path: PathOrText, *, model: object = None, trust: bool = False) -> Model:
+def load_model(
+    path: PathOrText, *, model: object = None, task: object = None, trust: bool = False
+) -> Model:
     """Load a model file, such as RUN/models/ct-01.safetensors, wherever it was copied to.
 
     Loading runs a self-check: the model must reproduce the predictions that its run recorded for a
@@ -36,21 +40,22 @@ def load_model(path: PathOrText, *, model: object = None, trust: bool = False) -
 
     Args:
         path: path of the model file
-        model: the network as a module, class or function, if it cannot be rebuilt from the file. A
+        model: the network as a module, class or function, if the run got it as a Python object. A
             module is not modified, and its weights are ignored.
+        task: the task or its class, if the run got a task class of your own as a Python object
         trust: allow the model to run the Python files beside it, and to build its network with any
             installed package, not only torchvision and MONAI
 
     Raises:
         P2pftlError: E501, E502 or E505 for an invalid file; E139 if the model's custom code is not
-            next to the file or needs `trust`, or if `model` is required
+            next to the file or needs `trust`, or if `model` or `task` is required
     """
-    network = None
-    if model is not None:
-        from p2pftl.experiments.api.networks import register_network
-
-        network = register_network(model)
-    return Model(trained_model.load_model(Path(path).expanduser(), trust, network))
+    objects: list[GivenObject] = []
+    given = convert_objects({"model": model, "task": task}, objects)
+    network, task_keys = ({"use": v} if isinstance(v, str) else v for v in given.values())
+    with provide_objects(objects):
+        file = Path(path).expanduser()
+        return Model(trained_model.load_model(file, trust, network, task_keys=task_keys))
 
 
 @dataclass(frozen=True, repr=False)

@@ -1,61 +1,115 @@
-"""Convert policy objects in the arguments of `run` and `compare` to scenario settings."""
+"""Convert the Python objects in the arguments of `run` and `compare` to scenario settings."""
 
 from __future__ import annotations
 
+import inspect
+import re
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
+from functools import partial
+from types import MethodType
 from typing import Any
 
 import networkx as nx
 
 from p2pftl.core import codes
-from p2pftl.core.errors import TopologyError, UsageError
+from p2pftl.core.errors import TopologyError
+from p2pftl.core.plugins.fingerprints import compute_fingerprint
+from p2pftl.core.plugins.given_objects import GivenObject
 from p2pftl.core.plugins.registry import INTERFACES, list_policies
 from p2pftl.core.utils.logs import notices
+from p2pftl.learning.config import CustomModelSpec
+from p2pftl.scenario.parsing.validation import list_allowed_keys
 from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, MAX_VALUES
 from p2pftl.scenario.serialize import dump_yaml
 from p2pftl.topology.conversion import note_unused_attributes
 from p2pftl.topology.edge_list import describe_graph
 from p2pftl.topology.incidents import Incident
 
+_NETWORK_KEY = re.compile(r"(.*\.)?model(\.use|\.backbone)?(\.\d+)?")
 
-def convert_policy_objects(value: Any, classes: dict[str, Any]) -> Any:
-    """Convert policy objects passed to the Python API into plain scenario settings.
 
-    Each policy in the nested settings is replaced by its name and keys, as in a scenario file.
+def convert_objects(value: Any, objects: list[GivenObject], key: str = "") -> Any:
+    """Replace the Python objects in nested settings by what a scenario file would contain.
 
-    A policy class stands for the policy with its defaults, and a networkx graph for its edge list.
+    A policy becomes its name and keys, a policy class the policy with its defaults, and a networkx
+    graph its edge list. A network, a function or a user's policy class becomes a reference.
 
     Args:
-        classes: the user's classes by name. The classes of policies that are not installed are
-            added, so that their source is saved with the run.
+        objects: the objects that references stand for; new ones are appended
+        key: the key of `value` in the scenario, such as "training.loss"
 
     Raises:
-        UsageError: E613 if two different classes have the same name
+        P2pftlError: E140 if a network cannot be built, E209 if a graph is too large
     """
+    if callable(value) and key.rpartition(".")[2] == "model":
+        value = {"use": value}  # a resumed run then keeps the section's other keys
     if isinstance(value, Mapping):
-        section = {key: convert_policy_objects(part, classes) for key, part in value.items()}
+        if _NETWORK_KEY.fullmatch(key):
+            value = _bind_network_arguments(value)
+        prefix = f"{key}." if key else ""
+        section = {k: convert_objects(part, objects, f"{prefix}{k}") for k, part in value.items()}
         if _is_policy(value.get("use")):  # as in cloud={"use": MyServer(), "every": 2}
             policy = section.pop("use")
             return policy | section
         return section
-    if type(value) in (list, tuple) and any(_may_hold_policy(part) for part in value):
-        return [convert_policy_objects(part, classes) for part in value]
+    if type(value) in (list, tuple) and any(map(_may_hold_object, value)):
+        return [convert_objects(part, objects, f"{key}.{k}") for k, part in enumerate(value)]
     if not _is_policy(value):
-        return value
+        return _refer_to_object(value, objects, key) if callable(value) else value
     if isinstance(value, nx.Graph):
         return _convert_graph(value)
     if isinstance(value, type):
-        return _name_policy(value, classes)
+        return _name_policy(value, objects, key)
     if not is_dataclass(value):  # loading the scenario explains the mistake
-        return _name_policy(type(value), classes)
+        return _name_policy(type(value), objects, key)
     keys = {
         item.name: getattr(value, item.name)
         for item in fields(value)
         if item.init and item.metadata.get("key", True)
         if getattr(value, item.name) is not item.default
     }
-    return _name_policy(type(value), classes) | convert_policy_objects(keys, classes)
+    return _name_policy(type(value), objects, key) | convert_objects(keys, objects, key)
+
+
+def _bind_network_arguments(section: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Give the keys of a section `model` that p2pftl does not know to its class or function."""
+    factory = section.get("use")
+    known = {"use", *list_allowed_keys(CustomModelSpec)}
+    arguments = {key: value for key, value in section.items() if key not in known}
+    if not (arguments and callable(factory)) or hasattr(type(factory), "state_dict"):
+        return section
+    settings = {key: value for key, value in section.items() if key in known}
+    return settings | {"use": partial(factory, **arguments)}
+
+
+def _refer_to_object(value: Any, objects: list[GivenObject], key: str) -> str:
+    """Add a network, function or class to `objects`, and return the reference to it."""
+    name = _get_name(value)
+    if _NETWORK_KEY.fullmatch(key):
+        from p2pftl.learning.networks.given_network import make_network_builder  # imports torch
+
+        builder, fingerprint = make_network_builder(value, key)
+        objects.append(GivenObject(name, fingerprint, builder, key))
+        return objects[-1].reference
+    for given in objects:
+        # Each access to a method creates another object.
+        if given.value is value or (isinstance(value, MethodType) and value == given.value):
+            return given.reference
+    fingerprint = compute_fingerprint(value)
+    # Objects with one fingerprint can still differ in their data, or keep separate states.
+    if alike := sum(given.sha256 == fingerprint for given in objects):
+        name += f"_{alike + 1}"
+    objects.append(GivenObject(name, fingerprint, value, key))
+    return objects[-1].reference
+
+
+def _get_name(value: object) -> str:
+    """Return the name of a class or function, or of an object's class, as an ASCII identifier."""
+    named = value.func if isinstance(value, partial) else value
+    if not (inspect.isclass(named) or inspect.isroutine(named)):
+        named = type(named)
+    return re.sub(r"^\d+", "", re.sub(r"\W", "", named.__name__, flags=re.ASCII)) or "unnamed"
 
 
 def _convert_graph(graph: nx.Graph[Any]) -> dict[str, Any]:
@@ -72,8 +126,10 @@ def _convert_graph(graph: nx.Graph[Any]) -> dict[str, Any]:
     return section
 
 
-def _may_hold_policy(value: object) -> bool:
-    return isinstance(value, Mapping) or _is_policy(value)
+def _may_hold_object(value: Any) -> bool:
+    if type(value) in (list, tuple):
+        return any(map(_may_hold_object, value))
+    return isinstance(value, Mapping) or callable(value) or _is_policy(value)
 
 
 def _is_policy(value: object) -> bool:
@@ -81,12 +137,13 @@ def _is_policy(value: object) -> bool:
     if isinstance(value, nx.Graph):
         return True
     cls = value if isinstance(value, type) else type(value)
-    if hasattr(value, "state_dict"):  # a network
+    is_function = callable(value) and cls is not value
+    if is_function or hasattr(cls, "state_dict"):  # the latter is a network
         return False
     return any(base.__module__.startswith("p2pftl.") for base in cls.__mro__)
 
 
-def _name_policy(cls: type, classes: dict[str, Any]) -> dict[str, str]:
+def _name_policy(cls: type, objects: list[GivenObject], place: str) -> dict[str, str]:
     """Return the scenario setting that selects a policy class, such as {"use": NAME}.
 
     A class that is a section of the scenario, such as `TrainingConfig`, gives {}.
@@ -98,8 +155,4 @@ def _name_policy(cls: type, classes: dict[str, Any]) -> dict[str, str]:
                 return {key: name}
     if cls.__module__.startswith("p2pftl."):
         return {}
-    if classes.setdefault(cls.__name__, cls) is not cls:
-        problem = f"two different classes are called {cls.__name__}"
-        fix = "rename one, or create the objects again after changing their class"
-        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
-    return {key: cls.__name__}
+    return {key: _refer_to_object(cls, objects, place)}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -11,6 +10,7 @@ from typing import Any, Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.plugins.given_objects import list_given_objects
 from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.experiments.api.models import PathOrText
@@ -21,10 +21,8 @@ from p2pftl.experiments.runner.run_folder import (
     check_outside_scenario,
     choose_run_path,
 )
-from p2pftl.learning.config import GIVEN_NETWORK, CustomModelSpec
 from p2pftl.reporting.report.terminal.progress_bar import show_progress
 from p2pftl.scenario.load import list_method_notes, load_scenario
-from p2pftl.scenario.schema import Scenario
 
 
 @show_notices()
@@ -35,7 +33,6 @@ def run(
     data: Mapping[Any, Any] | str | None = None,
     test: object = None,
     out: PathOrText | None = None,
-    classes: Mapping[str, object] | None = None,
     variant: str | None = None,
     method: str | None = None,
     executor: Literal["local", "ray"] = "local",
@@ -47,6 +44,9 @@ def run(
     **settings: object,
 ) -> Run:
     """Run a scenario, as `p2pftl run` does, and return the run. Progress is printed.
+
+    A network, a function such as `training={"loss": ...}`, or a policy may be a Python object, in
+    `scenario` or in a keyword. Objects are not saved: pass them again to resume the run.
 
     Args:
         scenario: a YAML file, its content as a mapping, or the folder of a run to resume. None runs
@@ -62,7 +62,6 @@ def run(
         test: a test set on which every twin is scored, or site -> that site's test set, in the same
             forms as the datasets in `data`. None holds out a fifth of each site's patients.
         out: folder of the run; None for runs/NAME-TIME
-        classes: name -> custom class or function, which the scenario can refer to by name alone
         variant: name of the variant of the scenario to run
         method: name of a method, such as "fedavg", that overrides the scenario's method
         executor: "local" for all twins in this process, or "ray"
@@ -99,48 +98,28 @@ def run(
     settings |= {"model": model, "data": data, "test": test}
     with (
         grant_trust(trust),
-        resolve_scenario_arguments(
-            source, settings, classes or {}, executor, resume=resume
-        ) as provided,
+        resolve_scenario_arguments(source, settings, executor, resume=resume) as provided,
     ):
         checked = load_scenario(*provided, variant=variant, method=method)
         for note in list_method_notes(checked, *provided, method):
             notices.warning("%s", note)
-    if model is None and checked.model.backbone == GIVEN_NETWORK:
-        _check_network_unchanged(checked)
-    folder = folder or choose_run_path(checked.name)
-    with grant_trust(trust), restore_torch_settings(), nullcontext() if quiet else show_progress():
-        outcome = run_scenario(
-            checked,
-            out=folder,
-            executor=executor,
-            address=address,
-            make_display=lambda: choose_display(quiet),
-            force=force,
-            resume=resume,
-            report=report,
-        )
+        objects = list_given_objects()
+        folder = folder or choose_run_path(checked.name)
+        with restore_torch_settings(), nullcontext() if quiet else show_progress():
+            outcome = run_scenario(
+                checked,
+                out=folder,
+                executor=executor,
+                address=address,
+                make_display=lambda: choose_display(quiet),
+                force=force,
+                resume=resume,
+                report=report,
+            )
     notices.info("\n".join(outcome.lines))
     if outcome.interrupted:
         raise KeyboardInterrupt
-    return replace(open(folder), is_trusted=True)
-
-
-def _check_network_unchanged(scenario: Scenario) -> None:
-    """Raise E503 if the model factory of an earlier call now builds a different network.
-
-    A function or class may use variables that have changed since.
-    """
-    from p2pftl.experiments.api.networks import compute_fingerprint
-    from p2pftl.learning.given_network import BUILDERS
-
-    if not isinstance(scenario.model, CustomModelSpec):
-        return
-    fingerprint = json.loads(scenario.model.arguments).get("fingerprint")
-    if fingerprint in BUILDERS and compute_fingerprint(BUILDERS[fingerprint]) != fingerprint:
-        problem = "the network has changed since the run began"
-        fix = "restore the original network, or start a new run"
-        raise UsageError(codes.CANNOT_RESUME, problem, where="model", fix=fix)
+    return replace(open(folder), is_trusted=True, _objects=objects)
 
 
 @contextmanager

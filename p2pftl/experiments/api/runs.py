@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from p2pftl.core import codes, events
 from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.core.findings import Finding
+from p2pftl.core.plugins.given_objects import GivenObject, provide_objects
 from p2pftl.experiments.api.models import Model, PathOrText, load_model
 from p2pftl.experiments.api.tables import make_table
 from p2pftl.experiments.inference import trained_model
@@ -68,6 +69,7 @@ class Run:
     path: Path
     summary: Mapping[str, Any]
     is_trusted: bool = field(default=False, compare=False)
+    _objects: tuple[GivenObject, ...] = field(default=(), compare=False)
 
     @property
     def headline(self) -> Headline:
@@ -122,17 +124,25 @@ class Run:
         return list_figures(self.path)
 
     def twin(
-        self, name: str, *, best: bool = False, model: Any = None, trust: bool = False
+        self,
+        name: str,
+        *,
+        best: bool = False,
+        model: Any = None,
+        task: Any = None,
+        trust: bool = False,
     ) -> Model:
         """Load a twin's final model or, with `best`, its best model on validation data.
 
-        For `model` and `trust` see `load_model`. The result of `p2pftl.run` needs no `trust`.
+        For `model`, `task` and `trust` see `load_model`. The result of `p2pftl.run` needs none of
+        them.
 
         Raises:
             CheckpointError: E501 if the run has no such model
         """
         file = trained_model.find_model_file(self.path, str(name), best)
-        return load_model(file, model=model, trust=trust or self.is_trusted)
+        with provide_objects(self._objects):
+            return load_model(file, model=model, task=task, trust=trust or self.is_trusted)
 
     def compare(self, other: Run | PathOrText) -> DataFrame:
         """Return the test scores of two runs and their difference (self minus other).

@@ -3,26 +3,20 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from contextlib import contextmanager
 from os import PathLike
 from pathlib import Path
 from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.core.plugins.policy_files import PolicyFile, use_in_memory_policy_file
+from p2pftl.core.plugins.given_objects import GivenObject, provide_objects
 from p2pftl.core.utils.bundled_scenarios import resolve_scenario_name
-from p2pftl.core.utils.logs import notices
 from p2pftl.experiments.api.images import ShapedArray
-from p2pftl.experiments.api.policy_objects import convert_policy_objects
-from p2pftl.learning.config import GIVEN_NETWORK
-from p2pftl.scenario.notebook_code import write_module
+from p2pftl.experiments.api.policy_objects import convert_objects
 from p2pftl.scenario.parsing.yaml_text import parse_yaml, read_document, use_in_memory_document
 
-NOTEBOOK = "notebook"  # name of the file that the objects in `classes` are written to
 DEFAULT_SCENARIO = {
     "name": "python",
     "rounds": 10,
@@ -46,20 +40,18 @@ _SPLIT_KEYS = (
 def resolve_scenario_arguments(
     scenario: Path | Mapping[str, Any] | None,
     settings: Mapping[str, Any],
-    classes: Mapping[str, Any],
     executor: str,
     *,
     resume: bool = False,
 ) -> Iterator[tuple[Path, list[str]]]:
     """Turn Python API arguments into a scenario file path and KEY=VALUE overrides.
 
-    Both are valid only within the `with` block.
+    Both are valid only within the `with` block, which provides the objects that they refer to.
 
     Args:
         scenario: file, name of a bundled scenario, or content; None for `DEFAULT_SCENARIO`
-        settings: keys to change; policies, `model`, `data` and `test` may be Python objects, and
-            the last three None for no change
-        classes: name -> class or function that the scenario names without a file
+        settings: keys to change, which may hold Python objects. `model`, `data` and `test` may be
+            None for no change.
         resume: whether a run is resumed; `model` and `data` are then merged into the saved sections
             instead of replacing them
 
@@ -69,9 +61,10 @@ def resolve_scenario_arguments(
     if executor not in ("local", "ray"):
         problem = f"unknown executor {executor}"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="allowed: local, ray")
-    classes = dict(classes)
-    settings = dict(convert_policy_objects(settings, classes))
-    scenario = convert_policy_objects(scenario, classes)
+    is_object = _is_object(settings.get("model"))
+    objects: list[GivenObject] = []
+    scenario = convert_objects(scenario, objects)
+    settings = dict(convert_objects(settings, objects))
     model = settings.pop("model", None)
     data = settings.pop("data", None)
     test = settings.pop("test", None)
@@ -89,11 +82,6 @@ def resolve_scenario_arguments(
         text = _dump(DEFAULT_SCENARIO if scenario is None else scenario)
         path = Path("scenario")
         document = parse_yaml(text, "", fixed_place="scenario")
-    # Replace Python objects (classes, network, datasets) by files and scenario sections.
-    files = [PolicyFile(f"{NOTEBOOK}.py", write_module(classes).encode())] if classes else []
-    is_object = _is_object(model)
-    if is_object:
-        model = _convert_model(model, executor, files)
     if _holds_images(data):
         data, twins = _convert_datasets(data, test, document.value.get("data"))
         settings |= _name_twins(twins, settings.get("topology", document.value.get("topology")))
@@ -104,46 +92,14 @@ def resolve_scenario_arguments(
         if is_object:
             model = _undo_scaling(data["dataset_range"]) | model
     sections = {key: part for key, part in (("model", model), ("data", data)) if part is not None}
-    overrides = [
-        *_write_overrides(_refer_to_classes(sections, classes), merge=resume),
-        *_write_overrides(_refer_to_classes(settings, classes)),
-    ]
-    document = replace(document, value=_refer_to_classes(document.value, classes))
-    _note_unused_classes(classes, _dump([document.value, overrides]))
-    # Make the in-memory document and source files available to the scenario loader.
-    with ExitStack() as provided:
-        provided.enter_context(use_in_memory_document(path, document))
-        for file in files:
-            provided.enter_context(use_in_memory_policy_file(file))
+    overrides = [*_write_overrides(sections, merge=resume), *_write_overrides(settings)]
+    with use_in_memory_document(path, document), provide_objects(objects):
         yield path, overrides
 
 
 def _is_object(model: object) -> bool:
     """Return whether `model`, or its `use`, is a module, class or function."""
     return callable(model.get("use") if isinstance(model, Mapping) else model)
-
-
-def _convert_model(model: object, executor: str, files: list[PolicyFile]) -> dict[str, object]:
-    """Convert a model given as a Python object to the `model` section of a scenario.
-
-    Any generated source file is appended to `files`.
-    """
-    from p2pftl.experiments.api.networks import describe_network
-
-    keys = model if isinstance(model, Mapping) else {"use": model}
-    section, file = describe_network(keys["use"])
-    if executor == "ray" and section["use"] == GIVEN_NETWORK:
-        raise UsageError(
-            codes.INVALID_OPTIONS,
-            f"the network {section['name']} exists in this process only, so Ray actors cannot"
-            " build it",
-            where="model",
-            fix='use executor="local", or pass a class or a def that needs only installed packages'
-            " and plain constants",
-        )
-    if file:
-        files.append(file)
-    return {**keys, **section}
 
 
 def _holds_images(value: object) -> bool:
@@ -194,23 +150,6 @@ def _undo_scaling(value_range: list[list[float]]) -> dict[str, list[float]]:
     }
 
 
-def _refer_to_classes(value: object, classes: Mapping[str, object]) -> Any:
-    """Rewrite the names of user-defined classes in scenario settings as FILE:NAME references."""
-    if isinstance(value, Mapping):
-        return {k: v if k == "name" else _refer_to_classes(v, classes) for k, v in value.items()}
-    if isinstance(value, list | tuple):
-        return [_refer_to_classes(part, classes) for part in value]
-    return f"{NOTEBOOK}:{value}" if isinstance(value, str) and value in classes else value
-
-
-def _note_unused_classes(classes: Mapping[str, object], scenario: str) -> None:
-    for name in classes:
-        if not re.search(rf"{NOTEBOOK}:{name}\b", scenario):
-            notices.info(
-                f'note {name} is not used: the scenario must name it, as model="{name}" does'
-            )
-
-
 def _write_overrides(
     settings: Mapping[str, object], prefix: str = "", *, merge: bool = False
 ) -> Iterator[str]:
@@ -241,5 +180,5 @@ def _convert_to_plain(value: object) -> object:
     raise UsageError(
         codes.INVALID_OPTIONS,
         f"a setting is a {type(value).__name__}, which a scenario cannot contain",
-        fix='pass a network as model=, datasets as data=, other classes as classes={"Name": Name}',
+        fix="pass plain values, a policy, a function, a network as model=, or datasets as data=",
     )

@@ -59,7 +59,6 @@ from p2pftl.experiments.comparison.tuning import (
 from p2pftl.experiments.runner.finalize import RunOutcome, log_outcome
 from p2pftl.experiments.runner.run_folder import check_outside_scenario
 from p2pftl.experiments.runner.signals import InterruptHandler
-from p2pftl.learning.config import GIVEN_NETWORK
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.ignored_settings import list_ignored_settings
@@ -341,10 +340,8 @@ class _Comparison:
         jobs = self.options.jobs
         if jobs is None:
             jobs = count_usable_cores() if self.options.executor == "local" else 1
-        pool: RunProcessPool | InProcessPool = InProcessPool()
-        # A network passed as a Python object exists only in this process.
-        has_given_network = any(spec.scenario.model.backbone == GIVEN_NETWORK for spec in specs)
-        if not (self.options.in_process or has_given_network):
+        pool: RunProcessPool | InProcessPool = InProcessPool(self.options.executor)
+        if not self.options.in_process:
             pool = RunProcessPool(self.options.executor, min(jobs, max(1, len(missing))), self.lock)
         self.log.enable()
         logger.info("%d of %d runs are left, %d at a time", len(missing), len(specs), pool.jobs)

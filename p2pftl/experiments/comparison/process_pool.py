@@ -174,9 +174,11 @@ def _end_worker(process: subprocess.Popen[bytes]) -> None:
     process.wait()
 
 
+@dataclass(frozen=True)
 class InProcessPool:
     """A pool that executes runs sequentially in the current process."""
 
+    executor: str = "local"
     jobs = 1
 
     def execute_runs(
@@ -193,11 +195,11 @@ class InProcessPool:
             with interrupts.allow_interrupts():
                 on_progress([spec], None)
             started_at = time.monotonic()
-            status, reason = _run_in_process(spec, interrupts)
+            status, reason = _run_in_process(spec, self.executor, interrupts)
             on_progress([], FinishedProcess(spec, status, reason, time.monotonic() - started_at))
 
 
-def _run_in_process(spec: RunSpec, interrupts: InterruptHandler) -> tuple[str, str]:
+def _run_in_process(spec: RunSpec, executor: str, interrupts: InterruptHandler) -> tuple[str, str]:
     """Execute one run in this process, and return its status and failure reason.
 
     The run's output goes to its log file.
@@ -211,7 +213,7 @@ def _run_in_process(spec: RunSpec, interrupts: InterruptHandler) -> tuple[str, s
             ended = run_scenario(
                 spec.scenario,
                 out=spec.folder,
-                executor="local",
+                executor=executor,
                 address=None,
                 make_display=lambda: QuietDisplay(log),
                 force=True,

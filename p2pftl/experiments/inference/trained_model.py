@@ -19,6 +19,7 @@ from p2pftl.core.errors import (
     suggest_name,
 )
 from p2pftl.core.params import Vector
+from p2pftl.core.plugins.given_objects import make_placeholders, provide_objects
 from p2pftl.core.plugins.policy_files import (
     CODE_FOLDER,
     PolicyFile,
@@ -230,7 +231,7 @@ class TrainedModel:
     ) -> None:
         if shapes != {name: tensors[name].shape for name in shapes if name in tensors}:
             problem = "the model file does not hold all parameters of its network"
-            fix = "run with models: all"
+            fix = "use the network of the run, and run with models: all"
             raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(self.path), fix=fix)
 
 
@@ -239,6 +240,7 @@ def load_model(
     trust: bool = False,
     network: Mapping[str, object] | None = None,
     device: DeviceChoice = "cpu",
+    task_keys: Mapping[str, object] | None = None,
 ) -> TrainedModel:
     """Load and verify a model file.
 
@@ -250,6 +252,7 @@ def load_model(
         trust: allow the model to run its Python files, and to call any installed package
         network: `use` and arguments that replace those of the file's section `model`
         device: where the model predicts. `auto` is the GPU if there is one
+        task_keys: keys that replace those of the file's section `task`
 
     Raises:
         P2pftlError: E501 if the path is not a model file, E502 if the file is damaged or fails the
@@ -260,10 +263,16 @@ def load_model(
     if network:
         kept = card["model"].keys() & {"layers", "mean", "std", "output", "windows", "crop", "blur"}
         card["model"] = {**{key: card["model"][key] for key in kept}, **network}
+    card["task"] = {**card["task"], **(task_keys or {})}
+    # Predictions need the task's class, but not its functions, such as those that train.
+    placeholders = make_placeholders(
+        text for key, text in iterate_strings(card["task"]) if key[-1] != "use"
+    )
     size = card["input"]["size"] or 0
     folder = _find_code_folder(path)
     try:
         with grant_trust(trust), withhold_trust(), ExitStack() as provided:
+            provided.enter_context(provide_objects(placeholders))
             for file in find_code_files(card, folder):
                 digest = file.sha256[:12]
                 notices.info(f"this model runs code from {file.path} (SHA-256 {digest}...)")
@@ -282,11 +291,11 @@ def load_model(
 
     data = DataShape(tuple(card["classes"]), size, model)
     loaded = TrainedModel(path, card, task, data, tensors, choose_device(device, "device"))
-    _check_probe_predictions(loaded)
+    _check_probe_predictions(loaded, has_given_code=bool(network or task_keys))
     return loaded
 
 
-def _check_probe_predictions(model: TrainedModel) -> None:
+def _check_probe_predictions(model: TrainedModel, *, has_given_code: bool) -> None:
     """Raise E502 if the network does not reproduce the predictions recorded in its run."""
     try:
         if model.self_check_difference is None or model.self_check_difference <= TOLERANCE:
@@ -297,6 +306,8 @@ def _check_probe_predictions(model: TrainedModel) -> None:
     except (RuntimeError, ValueError) as error:
         problem = f"the model fails on the probe images of its run ({type(error).__name__})"
     fix = "copy the model file again, or install the versions listed in its run's summary.json"
+    if has_given_code:
+        fix = "pass the network and the task that the run used"
     raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(model.path), fix=fix)
 
 

@@ -18,6 +18,7 @@ from p2pftl import __version__
 from p2pftl.core import codes, events
 from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.core.events import Event
+from p2pftl.core.plugins.given_objects import OBJECT_PREFIX, get_object_name
 from p2pftl.experiments.runner.event_sinks import EventDispatcher
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE, STATE_FOLDER
 from p2pftl.reporting.results import event_log, summary
@@ -278,6 +279,14 @@ def check_resumable(folder: Path, scenario: Scenario) -> None:
         old = before.get(key)
         new = now.get(key)
         if old != new and key.split(".")[0] not in CHANGEABLE_KEYS and not _are_paths(old, new):
+            if str(old).startswith(OBJECT_PREFIX):
+                raise UsageError(
+                    codes.CANNOT_RESUME,
+                    f"{key} differs from the Python object that the run was started with, in its"
+                    " code, its weights or a variable that it uses",
+                    where=str(folder),
+                    fix=f"pass {get_object_name(str(old))} as it was then, or start a new run",
+                )
             raise UsageError(
                 codes.CANNOT_RESUME,
                 f"{key} is {_format_value(new)}, but the run was started with {_format_value(old)}",

@@ -16,6 +16,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import SinkPolicy
 from p2pftl.core.findings import Finding, Level
+from p2pftl.core.plugins.given_objects import list_given_objects
 from p2pftl.core.plugins.trust import is_trust_granted
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import label_activities, track_activity
@@ -119,6 +120,8 @@ def run_scenario(
     hint = f"continue with: p2pftl run --resume {shlex.quote(str(folder.path))}"
     if is_trust_granted():
         hint += " --trust"
+    if list_given_objects():
+        hint = f"continue with: p2pftl.run({str(folder.path)!r}, ...) and the same Python objects"
     report_if_killed = reaper.register_cleanup_module(
         "p2pftl", "report", str(folder.path.absolute())
     )

@@ -1,4 +1,4 @@
-"""Build a custom network from the user's file or from an installed package."""
+"""Build a custom network from the user's file or object, or from an installed package."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from torch import Tensor, nn
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError, suggest_name
+from p2pftl.core.plugins.fingerprints import is_library
+from p2pftl.core.plugins.given_objects import GivenObject
 from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, import_policy_file
 from p2pftl.core.plugins.trust import NETWORK_PACKAGES
 from p2pftl.core.utils.optional import suggest_install
@@ -76,6 +78,8 @@ def _find_builder(spec: CustomModelSpec) -> Callable[..., object]:
         ScenarioError: E126 if the name does not exist, E139 if its module cannot be imported, E140
             if it is in a known package and is not declared to return a network
     """
+    if isinstance(spec.file, GivenObject):
+        return spec.file.value
     module_name, _, name = spec.backbone.rpartition(":")
     try:
         module = import_policy_file(spec.file) if spec.file else import_module(module_name)
@@ -178,15 +182,16 @@ def translate_user_code_errors(spec: ModelSpec, fix: str) -> Iterator[None]:
 
 
 def _find_line(spec: ModelSpec, error: BaseException) -> str:
-    """Return " at FILE:LINE" of the innermost line in the network's file or package."""
+    """Return " at FILE:LINE" of the innermost line in the user's code or the network's package."""
     package = spec.backbone.partition(":")[0].partition(".")[0]
+    is_users = isinstance(spec, CustomModelSpec) and spec.file is not None
     lines = [
-        f" at {Path(frame.filename).name}:{frame.lineno}"
-        for frame in traceback.extract_tb(error.__traceback__)
+        f" at {Path(frame.f_code.co_filename).name}:{line}"
+        for frame, line in traceback.walk_tb(error.__traceback__)
         if (
-            frame.filename == spec.file.path
-            if isinstance(spec, CustomModelSpec) and spec.file is not None
-            else package in Path(frame.filename).parts
+            not is_library(frame.f_globals.get("__name__"))
+            if is_users
+            else package in Path(frame.f_code.co_filename).parts
         )
     ]
     return lines[-1] if lines else ""

@@ -19,6 +19,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError
 from p2pftl.core.metrics import ImageMetric, compute_metrics
 from p2pftl.core.params import Vector
+from p2pftl.core.plugins.fingerprints import compute_fingerprint
 from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, get_policy_file, locate_error
 from p2pftl.core.utils.optional import suggest_install
 from p2pftl.core.utils.rng import derive_seed
@@ -170,12 +171,13 @@ def _make_network_cache_key(policy: NetworkPolicy, model: ModelSpec) -> str:
     Weights and file paths are excluded.
     """
     network_file = model.file if isinstance(model, CustomModelSpec) else None
-    files = network_file, get_policy_file(type(policy).__module__)
+    task_file = get_policy_file(type(policy).__module__)
+    task_code = task_file.sha256 if task_file else compute_fingerprint(type(policy))
     ignored = {"weights", "head", "sha256", "file", "config_file", "config_sha256", "revision"}
     ignored.add("covariates")  # they bypass the frozen layers
     names = (item.name for item in fields(model) if item.compare and item.name not in ignored)
     settings = [getattr(model, name) for name in names]
-    return repr([__version__, settings, [file.sha256 for file in files if file]])
+    return repr([__version__, settings, network_file and network_file.sha256, task_code])
 
 
 @dataclass(frozen=True)

@@ -48,10 +48,8 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, suggest_name
 from p2pftl.core.plugins.policy_files import (
     REFERENCE_PATTERN,
-    NetworkFile,
-    UserFunction,
     check_policy_class,
-    find_policy_file,
+    find_user_function,
     load_policy_class,
 )
 from p2pftl.core.plugins.registry import FunctionOrName, NestedPolicy, find_policy, list_policies
@@ -337,10 +335,9 @@ class FunctionField:
             fix = suggest_name(str(value), self.names) if self.names else ""
             raise make_validation_error(codes.AMBIGUOUS_TEXT, f"the value must be {choices}", fix)
         try:
-            file, name = find_policy_file(value, get_base_folder(info) or Path())
+            return find_user_function(value, get_base_folder(info) or Path())
         except P2pftlError as error:
             raise make_validation_error(error.code, error.problem, error.fix) from None
-        return UserFunction(NetworkFile(file.path, file.source), name)
 
 
 @dataclass(frozen=True)

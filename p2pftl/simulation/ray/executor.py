@@ -47,6 +47,7 @@ from p2pftl.simulation.ray.cluster import RayCluster
 from p2pftl.simulation.ray.machine_checks import check_machines, name_machine_in_error
 from p2pftl.simulation.ray.placement import split_by_data_location
 from p2pftl.simulation.ray.reports import ActorFailure, MessageId, RoutingUpdate, StepReports
+from p2pftl.simulation.ray.user_objects import send_user_code_by_value
 from p2pftl.simulation.ray.watchdog import ActorWatchdog
 from p2pftl.simulation.worker import (
     AdvanceOrder,
@@ -72,7 +73,7 @@ class RayExecutor:
         raise_if_stopped: see `RayCluster.connect`
 
     Raises:
-        UsageError: E604 if the cluster cannot be reached
+        UsageError: E604 if the cluster cannot be reached, E613 if an object cannot be serialised
     """
 
     def __init__(
@@ -102,7 +103,10 @@ class RayExecutor:
         # dead participant -> actor in which to restart it, None if none could be started
         self._replacements: dict[str, int | None] = {}
         self._unfinished: set[str] = set()  # twins with rounds to do
-        self.cluster.connect(raise_if_stopped)
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(send_user_code_by_value())
+            self.cluster.connect(raise_if_stopped)
+            self._serialisation = stack.pop_all()
         self._watchdog = ActorWatchdog(self._actors)
 
     @property
@@ -225,6 +229,7 @@ class RayExecutor:
         self._actors.actors = {}
         self._actor_numbers = {}
         self._watchdog.stop()
+        self._serialisation.close()
         try:
             with contextlib.suppress(Exception):
                 self.cluster.check_alive()  # `ray.kill` would wait for a dead GCS server

@@ -12,12 +12,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
-from torchvision.models import squeezenet1_1
 
 import p2pftl
 from p2pftl.core.errors import P2pftlError
-from p2pftl.experiments.api.networks import describe_network
-from p2pftl.learning.given_network import BUILDERS
 from tests.support.experiments.api import Net, draw, make_sites, train
 
 IMAGES = draw(5)[0]
@@ -40,7 +37,6 @@ def test_user_module_is_not_mutated_by_training_and_is_required_for_reload() -> 
     assert 0 < (saved["head.weight"] - start["head.weight"]).abs().max() < 1e-3
     expected = run.twin("north").predict(IMAGES)
 
-    BUILDERS.clear()  # as in a new process
     with pytest.raises(P2pftlError, match=r"E139.*load_model\(file, model="):
         p2pftl.load_model(file)
     for model in (Net(), Net):
@@ -53,7 +49,6 @@ def test_user_module_is_not_mutated_by_training_and_is_required_for_reload() -> 
 def test_resume_requires_same_network_and_data() -> None:
     module = Net()
     whole, run = train(model=module, rounds=3), train(model=module, rounds=2)
-    BUILDERS.clear()
     with pytest.raises(P2pftlError, match="E139"):
         p2pftl.run(run.path, rounds=3)
     changed = copy.deepcopy(module)
@@ -69,38 +64,34 @@ def test_resume_requires_same_network_and_data() -> None:
 def test_model_factory_backbone_is_not_mutated_and_must_match_on_resume() -> None:
     backbone = nn.Sequential(nn.Flatten(), nn.Linear(256, 4))
     start = backbone[1].weight.clone()
-    run = train(model=lambda n: nn.Sequential(backbone, nn.Linear(4, n)), data=make_sites(3))
+
+    def build(outputs: int) -> nn.Module:
+        return nn.Sequential(backbone, nn.Linear(4, outputs))
+
+    run = train(model=build, data=make_sites(3))
     assert run.twin("north").model()(IMAGES).shape == (12, 3)
     assert torch.equal(backbone[1].weight, start)
     nn.init.zeros_(backbone[1].weight)
     with pytest.raises(P2pftlError, match="E503"):
-        p2pftl.run(run.path, rounds=2)
+        p2pftl.run(run.path, rounds=2, model=build)
 
 
-@pytest.mark.parametrize("model", [{"use": partial(Net, channels=3)}, build_linear])
-def test_model_class_or_factory_is_saved_with_run_and_reloads(model: Any, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "model", [{"use": Net, "channels": 3}, partial(Net, channels=3), build_linear, lambda: Net(3)]
+)
+def test_model_class_or_factory_trains_and_reloads_a_copied_file(
+    model: Any, tmp_path: Path
+) -> None:
     run = train(model=model, data=make_sites(3))
-    BUILDERS.clear()
     expected = run.twin("south").predict(IMAGES)
     assert len(expected.columns) == 5
     alone = shutil.copy(run.path / "models/south.safetensors", tmp_path)
-    factory = model["use"] if isinstance(model, dict) else model
-    assert p2pftl.load_model(alone, model=factory).predict(IMAGES).equals(expected)
-
-
-def test_network_source_code_is_captured_only_if_it_rebuilds_same_network(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    assert describe_network(squeezenet1_1)[1]
-    assert describe_network(Net)[1]
-    monkeypatch.setattr(Net, "forward", lambda self, images: -self.head(images))
-    assert describe_network(Net)[1] is None
+    assert p2pftl.load_model(alone, model=model).predict(IMAGES).equals(expected)
 
 
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
-        ({"model": Net(), "executor": "ray"}, "E613"),
         ({"model": lambda: "Net"}, "E140"),
         ({"model": lambda width, depth: Net()}, "E140"),
         ({"model": Net(5)}, "E140"),
@@ -113,9 +104,3 @@ def test_run_api_rejects_invalid_model_or_data_argument(
 ) -> None:
     with pytest.raises(P2pftlError, match=code):
         train(**arguments)
-
-
-@pytest.mark.slow
-def test_ray_and_local_executors_match_with_user_model_and_datasets() -> None:
-    digests = {train(model=Net, executor=name).summary["digest"] for name in ("local", "ray")}
-    assert len(digests) == 1

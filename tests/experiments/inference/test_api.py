@@ -6,7 +6,6 @@ import os
 import shutil
 import signal
 import sys
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -21,13 +20,11 @@ from p2pftl.core.events import RoundDone
 from p2pftl.experiments.runner.finalize import RunOutcome
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
-from p2pftl.scenario.notebook_code import write_module
 from tests.support.experiments.trained_models import describe_pictures, train
 from tests.support.runs import run_locally
 
 ROOT = Path(__file__).parents[3]
 WIDTH = 3
-GENERATOR = np.random.default_rng(0)
 
 
 def make_block(width: int) -> nn.Module:
@@ -43,24 +40,13 @@ class Net(nn.Module):
         return self.head(self.body(images))
 
 
-@dataclass(frozen=True)
-class Mean(WeightedMean):
-    """The usual mean under another name."""
-
-
 def test_python_api_run_matches_cli_run_and_its_curves_match_summary(
     pictures: Path, tmp_path: Path
 ) -> None:
     torch.set_num_threads(2)
     torch.set_deterministic_debug_mode("default")
-    classes = {"MyNet": Net, "Mean": Mean}
-    settings = {
-        "model": "MyNet",
-        "aggregator": "Mean",
-        "rounds": 2,
-        "training": {"lr": np.float64(1e-5)},
-    }
-    run = train(tmp_path / "a", describe_pictures(pictures), classes=classes, **settings)
+    settings = {"aggregator": WeightedMean(), "rounds": 2, "training": {"lr": np.float64(1e-5)}}
+    run = train(tmp_path / "a", describe_pictures(pictures), **settings)
     assert (torch.get_num_threads(), torch.get_deterministic_debug_mode()) == (2, 0)
     assert (
         run_locally(run.path / "scenario.yaml", out=tmp_path / "b").summary["digest"]
@@ -95,22 +81,10 @@ def test_python_api_run_resumes_after_ctrl_c_with_identical_result(
     assert p2pftl.run(tmp_path / "cut", quiet=True).summary["digest"] == whole.summary["digest"]
 
 
-def test_notebook_code_export_includes_dependencies_and_rejects_stateful_globals() -> None:
-    namespace: dict[str, object] = {}
-    exec(write_module({"Other": Net}), namespace)
-    assert namespace["Other"](2).head.in_features == WIDTH
-
-    def add_noise(images: torch.Tensor) -> torch.Tensor:
-        return images + GENERATOR.random()
-
-    with pytest.raises(P2pftlError, match=r"E139.*uses GENERATOR, a Generator"):
-        write_module({"add_noise": add_noise})
-
-
 def test_python_api_rejects_invalid_arguments_with_hint(pictures: Path, tmp_path: Path) -> None:
     with pytest.raises(P2pftlError, match=r"E109.* rounds"):
         train(tmp_path, describe_pictures(pictures), round=2)
-    with pytest.raises(P2pftlError, match=r"E613.*classes="):
+    with pytest.raises(P2pftlError, match=r"E613.*a setting is a object"):
         train(tmp_path, describe_pictures(pictures), aggregator=object())
     with pytest.raises(P2pftlError, match="E501"):
         p2pftl.open(tmp_path)
@@ -131,19 +105,18 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 def test_run_keywords_override_variant_and_variant_overrides_scenario(
-    started: list[Any], pictures: Path, capsys: pytest.CaptureFixture[str]
+    started: list[Any], pictures: Path
 ) -> None:
     scenario = {
         "rounds": 2,
         "topology": {"use": "line", "twins": 2},
         "data": describe_pictures(pictures),
-        "model": "Net",
+        "model": Net,
         "variants": {"b": {"rounds": 7, "model": "compact", "training": {"lr": 0.5}}},
     }
-    p2pftl.run(scenario, variant="b", classes={"Net": Net, "Mean": Mean}, training={"lr": 1e-5})
+    p2pftl.run(scenario, variant="b", training={"lr": 1e-5})
     ((checked, _),) = started
     assert (checked.rounds, checked.model.backbone, checked.training.lr) == (7, "compact", 1e-5)
-    assert capsys.readouterr().out.startswith("note Mean")
 
 
 def test_output_path_expands_tilde_and_must_not_be_scenario_folder(

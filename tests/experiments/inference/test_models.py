@@ -248,14 +248,14 @@ class Moody(torch.nn.Module):
 
 
 def test_export_writes_no_file_when_traced_outputs_differ(pictures: Path, tmp_path: Path) -> None:
-    run = train(tmp_path, describe_pictures(pictures), classes={"Moody": Moody}, model="Moody")
+    run = train(tmp_path, describe_pictures(pictures), model=Moody)
     with pytest.raises(P2pftlError, match=r"E620.*would change the model's predictions"):
         run.twin("ct-01").export("torchscript")
     assert not list(tmp_path.rglob("*.pt"))
     alone = shutil.copy(
         tmp_path / "models/ct-01.safetensors", tmp_path.parent / "alone.safetensors"
     )
-    with pytest.raises(P2pftlError, match=r"E139.*alone.safetensors.*notebook.py"):
+    with pytest.raises(P2pftlError, match=r"E139.*alone.safetensors.*Moody"):
         p2pftl.load_model(alone)
 
 

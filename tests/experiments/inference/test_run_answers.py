@@ -112,7 +112,7 @@ class Sampling(nn.Module):
 
 
 def test_stochastic_model_loads_with_output_check_skipped(pictures: Path, tmp_path: Path) -> None:
-    run = train(tmp_path, describe_pictures(pictures), classes={"Net": Sampling}, model="Net")
+    run = train(tmp_path, describe_pictures(pictures), model=Sampling)
     assert run.twin("ct-01").check.startswith("not checked")
 
 

@@ -1,0 +1,66 @@
+"""Let Ray send the Python objects of a scenario to the run's actors."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from types import ModuleType
+
+from ray import cloudpickle
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.plugins.fingerprints import is_library
+from p2pftl.core.plugins.given_objects import GivenObject, list_given_objects
+from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, get_policy_file
+
+
+@contextmanager
+def send_user_code_by_value() -> Iterator[None]:
+    """Make Ray serialise the code of the user's modules within a `with` block, not their names.
+
+    An actor may be unable to import such a module, or may find a newer version than the driver has
+    loaded. Nothing changes for a scenario without Python objects.
+
+    Raises:
+        UsageError: E613 if an object cannot be serialised
+    """
+    # Sinks stay in the driver.
+    objects = [given for given in list_given_objects() if "sinks" not in given.argument.split(".")]
+    modules = _list_user_modules() if objects else []
+    with ExitStack() as registered:
+        for module in modules:
+            cloudpickle.register_pickle_by_value(module)
+            registered.callback(cloudpickle.unregister_pickle_by_value, module)
+        for given in objects:
+            _check_serialisable(given)
+        yield
+
+
+def _list_user_modules() -> list[ModuleType]:
+    """List the user's imported Python modules that Ray would serialise by name."""
+    by_value = cloudpickle.list_registry_pickle_by_value()
+    return [
+        module
+        for name, module in list(sys.modules.items())
+        if not (is_library(name) or name in by_value or get_policy_file(name))
+        if isinstance(module, ModuleType) and module.__name__ == name
+        if (vars(module).get("__file__") or ".py").endswith(".py")
+    ]
+
+
+def _check_serialisable(given: GivenObject) -> None:
+    try:
+        with open(os.devnull, "wb") as nowhere:
+            cloudpickle.dump(given.value, nowhere)
+    except Exception as error:
+        text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
+        raise UsageError(
+            codes.INVALID_OPTIONS,
+            f"{given.name} cannot be sent to Ray's actors: {type(error).__name__}: {text}",
+            where=given.argument,
+            fix='use executor="local", or create open files, locks and connections where they are'
+            " used",
+        ) from None
