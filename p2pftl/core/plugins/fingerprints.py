@@ -29,6 +29,15 @@ import numpy as np
 
 MAX_ITEMS = 10_000  # a larger array or container is taken for data
 _PLAIN_TYPES = (str, bytes, int, float, complex, type(None))
+_PARTS_BY_TYPE = {
+    CodeType: ("co_code", "co_names", "co_consts"),
+    MethodType: ("__func__", "__self__"),
+    cached_property: ("func",),
+    classmethod: ("__func__",),
+    partial: ("func", "args", "keywords"),
+    property: ("fget", "fset"),
+    staticmethod: ("__func__",),
+}
 # The last three are often installed from their source folders.
 _LIBRARIES = sys.stdlib_module_names | {"p2pftl", "ray", "torch"}
 
@@ -84,30 +93,24 @@ def _list_parts(value: Any) -> Iterable[object]:
 
 
 def _list_object_parts(value: Any) -> Iterable[object]:
-    match value:
-        case CodeType():
-            return value.co_code, value.co_names, value.co_consts
-        case partial():
-            return value.func, value.args, value.keywords
-        case MethodType():
-            return value.__func__, value.__self__
-        case staticmethod() | classmethod():
-            return [value.__func__]
-        case property():
-            return value.fget, value.fset
-        case cached_property():
-            return [value.func]
-    # The attributes of a library's logger or file differ between sessions, but its text does not.
-    if is_library(type(value).__module__) and not (callable(value) and hasattr(value, "__dict__")):
-        return [re.sub(r" at 0x[0-9A-Fa-f]+", "", repr(value))]
-    return type(value), object.__getstate__(value)  # the attributes, also those in slots
+    if names := _PARTS_BY_TYPE.get(type(value)):
+        return [getattr(value, name) for name in names]
+    attributes = object.__getstate__(value)  # also those in slots
+    if not is_library(type(value).__module__):
+        return type(value), attributes
+    # The attributes of a logger or a file differ between sessions, unlike those of a transform.
+    return _format_without_address(value), attributes if callable(value) else None
+
+
+def _format_without_address(value: object) -> str:
+    return re.sub(r" at 0x[0-9A-Fa-f]+", "", repr(value))
 
 
 def _list_items(container: Any) -> Iterable[object]:
     if len(container) > MAX_ITEMS:
         return [len(container)]
     if isinstance(container, set | frozenset):
-        return sorted(map(compute_fingerprint, container))
+        return sorted(container, key=_format_without_address)
     if isinstance(container, list | tuple):
         return container
     return container.items()  # type: ignore[no-any-return]
@@ -124,7 +127,8 @@ def _describe_array(array: Any, max_items: float) -> Iterator[object]:
         yield array.tolist() if array.dtype.hasobject else array.tobytes()
     elif not array.is_meta:
         values = array.detach().cpu().to_dense()
-        values = values.dequantize() if values.is_quantized or values.itemsize < 4 else values
+        if values.itemsize < 4:  # NumPy lacks most of these types, and float32 holds them exactly
+            values = values.dequantize()
         yield hashlib.sha256(values.numpy().tobytes()).digest()
 
 
@@ -135,7 +139,7 @@ def _list_layer_parts(layer: Any, tensor_class: type) -> Iterator[object]:
     members |= layer.named_parameters(recurse=False)
     members |= layer.named_buffers(recurse=False)
     members |= layer.named_children()
-    del members["training"]  # a run sets the mode itself
+    members["training"] = None  # a run sets the mode itself
     for name, member in members.items():
         if isinstance(member, tensor_class):
             yield name, *_describe_array(member, math.inf)

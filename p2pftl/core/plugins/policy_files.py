@@ -14,9 +14,7 @@ import sys
 import threading
 import traceback
 from abc import ABCMeta
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
@@ -42,7 +40,6 @@ REFERENCE_PATTERN = r"([\w-]+)(?:\.py)?:([A-Za-z_]\w*)(?:@sha256:([0-9a-f]{64}))
 """FILE:CLASS, or FILE:CLASS@sha256:HASH to require a certain content of the file."""
 MAX_ERROR_LENGTH = 200  # characters of an exception's text that are shown
 _import_lock = threading.RLock()
-_provided_files: ContextVar[tuple[PolicyFile, ...]] = ContextVar("provided_files", default=())
 
 
 @dataclass(frozen=True)
@@ -281,20 +278,7 @@ def load_policy_class(reference: str, folder: Path, base: type) -> type:
     return classes[name]
 
 
-@contextmanager
-def use_in_memory_policy_file(file: PolicyFile) -> Iterator[None]:
-    """Temporarily make an in-memory policy file take priority over files on disk."""
-    token = _provided_files.set((file, *_provided_files.get()))
-    try:
-        yield
-    finally:
-        _provided_files.reset(token)
-
-
 def _read_policy_file(stem: str, folder: Path) -> PolicyFile:
-    for provided in _provided_files.get():
-        if provided.stem == stem:
-            return provided
     folders = [folder, folder / CODE_FOLDER]
     paths = [path for place in folders if (path := place / f"{stem}.py").is_file()]
     if not paths:

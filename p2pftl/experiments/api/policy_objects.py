@@ -18,15 +18,13 @@ from p2pftl.core.plugins.fingerprints import compute_fingerprint
 from p2pftl.core.plugins.given_objects import GivenObject
 from p2pftl.core.plugins.registry import INTERFACES, list_policies
 from p2pftl.core.utils.logs import notices
-from p2pftl.learning.config import CustomModelSpec
-from p2pftl.scenario.parsing.validation import list_allowed_keys
 from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, MAX_VALUES
 from p2pftl.scenario.serialize import dump_yaml
 from p2pftl.topology.conversion import note_unused_attributes
 from p2pftl.topology.edge_list import describe_graph
 from p2pftl.topology.incidents import Incident
 
-_NETWORK_KEY = re.compile(r"(.*\.)?model(\.use|\.backbone)?(\.\d+)?")
+_NETWORK_KEY = re.compile(r"((variants|twins|tune)\..*\.)?model(\.use|\.backbone)?(\.\d+)?")
 
 
 def convert_objects(value: Any, objects: list[GivenObject], key: str = "") -> Any:
@@ -42,11 +40,9 @@ def convert_objects(value: Any, objects: list[GivenObject], key: str = "") -> An
     Raises:
         P2pftlError: E140 if a network cannot be built, E209 if a graph is too large
     """
-    if callable(value) and key.rpartition(".")[2] == "model":
+    if callable(value) and key.endswith("model") and _NETWORK_KEY.fullmatch(key):
         value = {"use": value}  # a resumed run then keeps the section's other keys
     if isinstance(value, Mapping):
-        if _NETWORK_KEY.fullmatch(key):
-            value = _bind_network_arguments(value)
         prefix = f"{key}." if key else ""
         section = {k: convert_objects(part, objects, f"{prefix}{k}") for k, part in value.items()}
         if _is_policy(value.get("use")):  # as in cloud={"use": MyServer(), "every": 2}
@@ -70,17 +66,6 @@ def convert_objects(value: Any, objects: list[GivenObject], key: str = "") -> An
         if getattr(value, item.name) is not item.default
     }
     return _name_policy(type(value), objects, key) | convert_objects(keys, objects, key)
-
-
-def _bind_network_arguments(section: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Give the keys of a section `model` that p2pftl does not know to its class or function."""
-    factory = section.get("use")
-    known = {"use", *list_allowed_keys(CustomModelSpec)}
-    arguments = {key: value for key, value in section.items() if key not in known}
-    if not (arguments and callable(factory)) or hasattr(type(factory), "state_dict"):
-        return section
-    settings = {key: value for key, value in section.items() if key in known}
-    return settings | {"use": partial(factory, **arguments)}
 
 
 def _refer_to_object(value: Any, objects: list[GivenObject], key: str) -> str:

@@ -119,7 +119,7 @@ def run(
     notices.info("\n".join(outcome.lines))
     if outcome.interrupted:
         raise KeyboardInterrupt
-    return replace(open(folder), is_trusted=True, _objects=objects)
+    return replace(open(folder), is_trusted=True, objects=objects)
 
 
 @contextmanager

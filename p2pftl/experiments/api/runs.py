@@ -64,12 +64,13 @@ class Run:
         path: folder of the run
         summary: content of summary.json
         is_trusted: whether the run's models may run their code, as for the result of `p2pftl.run`
+        objects: the Python objects that `p2pftl.run` got, which the run's models may need
     """
 
     path: Path
     summary: Mapping[str, Any]
     is_trusted: bool = field(default=False, compare=False)
-    _objects: tuple[GivenObject, ...] = field(default=(), compare=False)
+    objects: tuple[GivenObject, ...] = field(default=(), compare=False)
 
     @property
     def headline(self) -> Headline:
@@ -141,7 +142,7 @@ class Run:
             CheckpointError: E501 if the run has no such model
         """
         file = trained_model.find_model_file(self.path, str(name), best)
-        with provide_objects(self._objects):
+        with provide_objects(self.objects):
             return load_model(file, model=model, task=task, trust=trust or self.is_trusted)
 
     def compare(self, other: Run | PathOrText) -> DataFrame:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -20,12 +20,7 @@ from p2pftl.core.errors import (
 )
 from p2pftl.core.params import Vector
 from p2pftl.core.plugins.given_objects import make_placeholders, provide_objects
-from p2pftl.core.plugins.policy_files import (
-    CODE_FOLDER,
-    PolicyFile,
-    find_policy_file,
-    use_in_memory_policy_file,
-)
+from p2pftl.core.plugins.policy_files import CODE_FOLDER, PolicyFile, find_policy_file
 from p2pftl.core.plugins.trust import grant_trust, withhold_trust
 from p2pftl.core.utils.logs import notices
 from p2pftl.data.bags import Pooling, Unit
@@ -271,12 +266,10 @@ def load_model(
     size = card["input"]["size"] or 0
     folder = _find_code_folder(path)
     try:
-        with grant_trust(trust), withhold_trust(), ExitStack() as provided:
-            provided.enter_context(provide_objects(placeholders))
+        with grant_trust(trust), withhold_trust(), provide_objects(placeholders):
             for file in find_code_files(card, folder):
                 digest = file.sha256[:12]
                 notices.info(f"this model runs code from {file.path} (SHA-256 {digest}...)")
-                provided.enter_context(use_in_memory_policy_file(file))
             task, model = read_architecture(card, size, card["input"]["slices"] or 0, folder)
     except P2pftlError as error:
         # Model cards are generated, so an unknown key means another version rather than a typo.

@@ -41,7 +41,7 @@ def make_network_builder(model: Any, argument: str) -> tuple[Callable[[int], nn.
                 f"the network cannot be built or copied: {type(error).__name__}: {text}",
                 where=argument,
                 fix="pass a function that takes the number of classes, or nothing, and returns a"
-                " new nn.Module",
+                " new nn.Module; functools.partial can set its other arguments",
             ) from error
     source = network if isinstance(model, nn.Module) else model  # the caller may go on training it
     return partial(_build_network, source), compute_fingerprint((source, network))

@@ -47,7 +47,7 @@ from p2pftl.simulation.ray.cluster import RayCluster
 from p2pftl.simulation.ray.machine_checks import check_machines, name_machine_in_error
 from p2pftl.simulation.ray.placement import split_by_data_location
 from p2pftl.simulation.ray.reports import ActorFailure, MessageId, RoutingUpdate, StepReports
-from p2pftl.simulation.ray.user_objects import send_user_code_by_value
+from p2pftl.simulation.ray.user_objects import explain_unloadable_objects, send_user_code_by_value
 from p2pftl.simulation.ray.watchdog import ActorWatchdog
 from p2pftl.simulation.worker import (
     AdvanceOrder,
@@ -291,7 +291,8 @@ class RayExecutor:
 
     def _get_result(self, ref: ray.ObjectRef[T | ActorFailure], timeout: float = math.inf) -> T:
         """Return the result of an actor call, raising the error if it is an `ActorFailure`."""
-        result = self.cluster.get(ref, timeout)
+        with explain_unloadable_objects():
+            result = self.cluster.get(ref, timeout)
         if isinstance(result, ActorFailure):
             raise result.error
         return result

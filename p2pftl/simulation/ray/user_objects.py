@@ -9,9 +9,10 @@ from contextlib import ExitStack, contextmanager
 from types import ModuleType
 
 from ray import cloudpickle
+from ray.exceptions import RayTaskError
 
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.plugins.fingerprints import is_library
 from p2pftl.core.plugins.given_objects import GivenObject, list_given_objects
 from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, get_policy_file
@@ -37,6 +38,25 @@ def send_user_code_by_value() -> Iterator[None]:
         for given in objects:
             _check_serialisable(given)
         yield
+
+
+@contextmanager
+def explain_unloadable_objects() -> Iterator[None]:
+    """Raise E139 if an actor's call fails because the actor cannot deserialise the objects."""
+    try:
+        yield
+    except RayTaskError as error:
+        cause = getattr(error.cause, "client_exc", None)
+        keys = ", ".join(given.argument for given in list_given_objects())
+        if cause is None or isinstance(cause, P2pftlError) or not keys:
+            raise
+        text = " ".join(str(cause).split())[:MAX_ERROR_LENGTH]
+        raise UsageError(
+            codes.USER_CODE_NOT_LOADED,
+            f"a Ray actor cannot load one of these Python objects: {type(cause).__name__}: {text}",
+            where=keys,
+            fix='install the same packages on all machines, or use executor="local"',
+        ) from None
 
 
 def _list_user_modules() -> list[ModuleType]:

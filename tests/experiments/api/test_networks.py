@@ -77,7 +77,8 @@ def test_model_factory_backbone_is_not_mutated_and_must_match_on_resume() -> Non
 
 
 @pytest.mark.parametrize(
-    "model", [{"use": Net, "channels": 3}, partial(Net, channels=3), build_linear, lambda: Net(3)]
+    "model",
+    [{"use": partial(Net, channels=3)}, partial(Net, channels=3), build_linear, lambda: Net(3)],
 )
 def test_model_class_or_factory_trains_and_reloads_a_copied_file(
     model: Any, tmp_path: Path

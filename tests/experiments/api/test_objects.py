@@ -4,22 +4,29 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import threading
 from dataclasses import dataclass
 from functools import partial
+from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 from torch import Tensor, nn, tensor
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, l1_loss
+from typer.testing import CliRunner
 
 import p2pftl
+from examples.own_task import TissueShare
 from p2pftl.core.errors import P2pftlError
+from p2pftl.core.plugins.policy_files import UserFunction
+from p2pftl.core.plugins.registry import FunctionOrName
 from p2pftl.policies import metric
 from p2pftl.policies.aggregators import WeightedMean
+from tests.support.cli.app import app
 from tests.support.experiments.api import SMALL, Net, make_sites, train
 
 TRAINING = {"batch": 4, "steps": 2}
@@ -90,9 +97,28 @@ class LockedLoss:
             return smooth(logits, labels)
 
 
+class UnloadableLoss(LockedLoss):
+    """A loss that can be pickled, but needs a missing package to be unpickled."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return import_module, ("no_such_package",)
+
+
 @dataclass(frozen=True)
 class Mean(WeightedMean):
     """The usual mean under another name."""
+
+
+@dataclass(frozen=True)
+class Scored(TissueShare):
+    """A task with a function as a field."""
+
+    error: Annotated[UserFunction | None, FunctionOrName()] = None
+
+    def compute_loss(self, outputs: Tensor, targets: Any) -> Any:
+        assert self.error is not None
+        assert self.error.import_function() is l1_loss
+        return l1_loss(outputs[:, 0], targets)
 
 
 def make_metric(value: float) -> Any:
@@ -127,6 +153,7 @@ def test_two_metrics_with_one_name_keep_their_own_values() -> None:
     assert values == [0.25, 0.75]
 
 
+@pytest.mark.slow
 def test_resume_names_the_missing_or_changed_object() -> None:
     run = train_with_loss(nn.CrossEntropyLoss(tensor([1.0, 2.0])), aggregator=Mean())
     loss = {"loss": nn.CrossEntropyLoss(tensor([1.0, 2.0]))}
@@ -141,6 +168,38 @@ def test_resume_names_the_missing_or_changed_object() -> None:
         run.path, rounds=2, model=Net, aggregator=Mean(), training=loss, report=False
     )
     assert resumed.curves["round"].max() == 2
+
+
+def test_run_folder_holds_no_pickle_or_code_and_is_read_without_the_objects() -> None:
+    run = train_with_loss(smooth, aggregator=Mean(), metrics=[make_metric(0.25)])
+    for file in filter(Path.is_file, run.path.rglob("*")):
+        content = file.read_bytes()
+        assert not re.match(rb"\x80[\x02-\x05]", content) or file.suffix == ".safetensors"
+        # Each of these is in a pickle of the objects, by name or by value, or in their source.
+        assert not re.search(rb"cloudpickle|tests\.(support|experiments)|label_smoothing", content)
+    assert p2pftl.open(run.path).summary == run.summary
+    assert CliRunner().invoke(app, ["report", str(run.path)]).exit_code == 0
+    model = str(run.path / "models/north.safetensors")
+    for words in (["run", "--resume", str(run.path)], ["export", model, "--trust"]):
+        result = CliRunner().invoke(app, words)
+        assert result.exit_code == 2
+        assert re.search(r"E139.*Python object.*p2pftl\.run", result.stderr, re.DOTALL)
+
+
+@pytest.mark.slow
+def test_model_needs_its_task_class_again_but_not_the_functions_of_the_task() -> None:
+    data = {"use": "synthetic_ct", "patients": 12, "slices": 1}
+    scenario = {
+        "topology": {"use": "line", "twins": 2},
+        "data": data,
+        "task": Scored(error=l1_loss),
+    }
+    run = p2pftl.run(scenario, report=False, **SMALL)
+    file = run.path / "models/ct-01.safetensors"
+    assert "match" in run.twin("ct-01").check
+    with pytest.raises(P2pftlError, match=r"E139.*task.*Scored"):
+        p2pftl.load_model(file)
+    assert "match" in p2pftl.load_model(file, task=Scored).check
 
 
 @pytest.mark.slow
@@ -160,10 +219,22 @@ def test_compare_reuses_runs_only_for_an_unchanged_object(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_object_that_ray_cannot_serialise_is_refused_by_its_key(tmp_path: Path) -> None:
-    with pytest.raises(P2pftlError, match=r'E613.*training\.loss.*LockedLoss.*executor="local"'):
-        train_with_loss(LockedLoss(), executor="ray", out=tmp_path / "run")
+@pytest.mark.ray
+@pytest.mark.parametrize(("loss", "code"), [(LockedLoss(), "E613"), (UnloadableLoss(), "E139")])
+def test_object_that_ray_cannot_send_is_refused_by_its_key(
+    loss: object, code: str, tmp_path: Path
+) -> None:
+    with pytest.raises(P2pftlError, match=rf'{code}.*training\.loss.*executor="local"'):
+        train_with_loss(loss, executor="ray", out=tmp_path / "run")
     assert not (tmp_path / "run").exists()
+
+
+def test_importing_p2pftl_gives_errors_and_policies_lazily() -> None:
+    code = (
+        "import sys, p2pftl; assert 'p2pftl.errors' not in sys.modules;"
+        " p2pftl.errors.P2pftlError, p2pftl.policies.metric"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 @pytest.mark.slow
