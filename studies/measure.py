@@ -90,7 +90,7 @@ def run_variant(scenario: Path, variant: str, seed: int, out: Path, **keys: Any)
     """Run one variant with these `keys` changed, unless `out` holds a finished run of it."""
     settings = {f"variants.{variant}.{key}": value for key, value in keys.items()}
     settings["seed"] = seed
-    with resolve_scenario_arguments(scenario, settings, {}, "local") as provided:
+    with resolve_scenario_arguments(scenario, settings, "local") as provided:
         planned = load_scenario(*provided, variant=variant)
     if _has_finished(planned, out):
         return

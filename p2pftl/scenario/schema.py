@@ -477,7 +477,7 @@ class Scenario:
         The key is the name under `use`. If a name occurs more than once, its settings are appended.
         """
         names = [get_policy_name(metric).rpartition(":")[2] for metric in self.metrics]
-        metrics = {}
+        metrics: dict[str, ImageMetric] = {}
         for name, metric in zip(names, self.metrics, strict=True):
             settings = [str(value) for value in vars(metric).values()]
             key = name if names.count(name) == 1 else "_".join([name, *settings])

@@ -122,7 +122,7 @@ def _is_policy(value: object) -> bool:
     if isinstance(value, nx.Graph):
         return True
     cls = value if isinstance(value, type) else type(value)
-    is_function = callable(value) and cls is not value
+    is_function = callable(value) and not isinstance(value, type)
     if is_function or hasattr(cls, "state_dict"):  # the latter is a network
         return False
     return any(base.__module__.startswith("p2pftl.") for base in cls.__mro__)

@@ -33,7 +33,7 @@ def send_user_code_by_value() -> Iterator[None]:
     modules = _list_user_modules() if objects else []
     with ExitStack() as registered:
         for module in modules:
-            cloudpickle.register_pickle_by_value(module)
+            cloudpickle.register_pickle_by_value(module)  # type: ignore[no-untyped-call]
             registered.callback(cloudpickle.unregister_pickle_by_value, module)
         for given in objects:
             _check_serialisable(given)
@@ -61,7 +61,7 @@ def explain_unloadable_objects() -> Iterator[None]:
 
 def _list_user_modules() -> list[ModuleType]:
     """List the user's imported Python modules that Ray would serialise by name."""
-    by_value = cloudpickle.list_registry_pickle_by_value()
+    by_value = cloudpickle.list_registry_pickle_by_value()  # type: ignore[no-untyped-call]
     return [
         module
         for name, module in list(sys.modules.items())
@@ -74,7 +74,7 @@ def _list_user_modules() -> list[ModuleType]:
 def _check_serialisable(given: GivenObject) -> None:
     try:
         with open(os.devnull, "wb") as nowhere:
-            cloudpickle.dump(given.value, nowhere)
+            cloudpickle.dump(given.value, nowhere)  # type: ignore[no-untyped-call]
     except Exception as error:
         text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
         raise UsageError(

@@ -23,7 +23,7 @@ from tests.support.textbook import write_textbook_scenario
 def build(topology: Any, **settings: Any) -> Topology:
     """Return the topology after the scenario has been saved and loaded again."""
     base = {"rounds": 1, "data": {"use": "synthetic_ct"}, "aggregator": "push_sum"}
-    with resolve_scenario_arguments(base, {"topology": topology, **settings}, {}, "local") as given:
+    with resolve_scenario_arguments(base, {"topology": topology, **settings}, "local") as given:
         saved = parse_yaml(dump_scenario(load_scenario(*given)), "saved")
     return load_scenario(Path("saved"), document=saved).topology.build(0)
 
