@@ -296,7 +296,7 @@ def metric(function: Callable[[Any, Any], float | None]) -> type[ImageMetric]:
     """
     name = function.__name__
     members = {
-        "__module__": function.__module__,
+        "__module__": function.__module__ or "__main__",  # code run by exec may have none
         "__doc__": function.__doc__,
         "for_classifiers": False,
         "title": name.replace("_", " "),

@@ -81,7 +81,7 @@ def test_package_dir_lists_public_api_without_importing_it() -> None:
         "print(*dir(p2pftl), *{'torch', 'p2pftl.experiments.api'} & set(sys.modules))"
     )
     listed = subprocess.check_output([sys.executable, "-c", program], text=True).split()
-    assert set(listed) == {*api.__all__, "__version__"}
+    assert set(listed) == {*api.__all__, "errors", "policies", "__version__"}
 
 
 def test_test_modules_do_not_import_each_other() -> None:

@@ -367,7 +367,7 @@ def test_saved_model_includes_frozen_pretrained_backbone_weights(
 ) -> None:
     weights, files = tmp_path / "w.safetensors", list_test_files(pictures)
     save_file({k: 5 * v for k, v in make_frozen_body(2).state_dict().items()}, weights)
-    settings = {"classes": {"Net": make_frozen_body}, "model": {"use": "Net", "weights": weights}}
+    settings = {"model": {"use": make_frozen_body, "weights": weights}}
     run = train(tmp_path / "run", describe_pictures(pictures), **settings)
     weights.unlink()
     loss = measure_loss(run.twin("ct-01").predict(*files), [file.parent.name for file in files])
