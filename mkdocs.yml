@@ -76,6 +76,8 @@ nav:
           - how-to/predict.md
       - Program:
           - how-to/python.md
+          - how-to/own-project.md
+          - how-to/flower.md
           - how-to/extend.md
           - how-to/algorithm.md
   - Hospital engineer:

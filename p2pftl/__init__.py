@@ -17,7 +17,7 @@ from importlib import import_module
 
 __version__ = "0.5.0"
 # `open` is public too, but a star import of it would shadow the built-in.
-__all__ = ["Comparison", "Model", "Run", "compare", "load_model", "run"]
+__all__ = ["Comparison", "Data", "Model", "Run", "compare", "load_model", "run"]
 _PUBLIC_MODULES = ("errors", "policies")
 
 logging.getLogger(__name__).addHandler(logging.NullHandler())

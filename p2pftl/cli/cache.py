@@ -16,7 +16,6 @@ from p2pftl.core.utils.terminal_text import print_text
 CONTENTS = {
     "decoded": "images and headers",
     "features": "outputs of frozen backbones",
-    "datasets": "copies of datasets from Python",
     "synthetic": "synthetic CT",
 }
 

@@ -406,6 +406,9 @@ class DataSource(Component, ABC):
             the planner sets it to True when the catalogue has `is_colour`.
         has_ct_window: True if the source keeps CT numbers and has a field `window`, which
             `model.windows` then sets
+        item_shape: None if read() returns images that p2pftl has decoded and scaled. Otherwise the
+            shape of one input, which the network gets unchanged, or () if it is unknown.
+        unsupported: the scenario settings that the source refuses, as in `TaskPolicy`
 
     Examples:
         >>> from dataclasses import dataclass
@@ -432,6 +435,8 @@ class DataSource(Component, ABC):
     is_grey: ClassVar[bool] = False
     colour: bool | None = False
     has_ct_window: ClassVar[bool] = False
+    item_shape: tuple[int, ...] | None = None
+    unsupported: ClassVar[Mapping[str, str]] = {}
 
     @property
     @abstractmethod
@@ -456,6 +461,14 @@ class DataSource(Component, ABC):
     def has_volumes(self) -> bool:
         """Whether the samples are volumes, and not slices or pictures."""
         return bool(self.volume_slices) or (self.has_masks and not self.is_grey)
+
+    def adapt_to_scenario(self, scenario: Any) -> Self:
+        """Return the source with the settings that it takes from other sections of a scenario."""
+        return self
+
+    def adopt_catalogue(self, scenario: Any, catalogue: Catalogue) -> Any:
+        """Return the scenario with any settings that only the listed samples determine."""
+        return scenario
 
     @abstractmethod
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
@@ -522,7 +535,7 @@ class DataSource(Component, ABC):
         """Return the settings that `p2pftl predict` needs to read new files in the same way.
 
         They are stored under `input` in the model card: `spacing`, `stretch`, `deep_range`,
-        `dataset_range`, `hu_window` and `assume_hu`, each only if it applies.
+        `hu_window` and `assume_hu`, each only if it applies.
         """
         return {}
 
@@ -559,6 +572,9 @@ class SiteSource(DataSource):
         default=None, kw_only=True, repr=False, metadata={"key": False}
     )
     classes_key: ClassVar[str] = "classes"
+
+    def adapt_to_scenario(self, scenario: Any) -> Self:
+        return self if self.columns == scenario.columns else replace(self, columns=scenario.columns)
 
     @property
     def data_path(self) -> str | None:

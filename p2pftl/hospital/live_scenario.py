@@ -239,6 +239,8 @@ def _find_unsupported_settings(scenario: Scenario) -> Iterator[tuple[str, str, s
     if scenario.stop:
         problem = "early stopping needs all sites' scores, which no process sees in live mode"
         yield "stop", problem, "set stop: null"
+    if scenario.training.function:
+        yield "training.function", "only simulations call your own training loop", "leave it out"
     if scenario.duration:
         yield "duration", "live sites share no virtual clock", "set duration: null"
     if scenario.source:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
@@ -20,6 +20,7 @@ from p2pftl.core.plugins.registry import FunctionOrName
 from p2pftl.core.plugins.requirements import Component, Conflict, Requires
 from p2pftl.core.utils.cache_folder import get_cache_folder
 from p2pftl.data.columns import Covariate
+from p2pftl.learning.transfer import Transfer
 
 TORCHVISION_BACKBONES = ("squeezenet1_1", "mobilenet_v3_small", "resnet18")
 Backbone = Literal[
@@ -84,6 +85,7 @@ class ModelSpec:
         volume_slices: number of slices of a 3D input, or 0 for 2D; not a key of the file
         image_size: side of the images in pixels; not a key of the file
         image_channels: 3 for colour images, else 1; not a key of the file
+        item_shape: see `DataSource`; not a key of the file
     """
 
     backbone: Backbone = "compact"
@@ -100,7 +102,11 @@ class ModelSpec:
     volume_slices: int = field(default=0, kw_only=True, metadata={"key": False})
     image_size: int = field(default=0, kw_only=True, compare=False, metadata={"key": False})
     image_channels: int = field(default=1, kw_only=True, metadata={"key": False})
+    item_shape: tuple[int, ...] | None = field(
+        default=None, kw_only=True, compare=False, metadata={"key": False}
+    )
     metrics: ClassVar[MetricSet] = CLASSIFICATION_METRICS
+    is_custom: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         for name, covariate in self.covariates.items():
@@ -151,6 +157,8 @@ class ModelSpec:
 
     def get_input_shape(self, size: int) -> tuple[int, ...]:
         """Return the shape of one input that is `size` pixels wide, channels first."""
+        if self.item_shape:
+            return self.item_shape
         sides = (self.volume_slices, size, size) if self.volume_slices else (size, size)
         return self.image_channels, *sides
 
@@ -171,7 +179,7 @@ class CustomModelSpec(ModelSpec):
             is the head. If empty, up to 6 groups are formed in execution order
         mean: mean for input normalisation, per channel, from 0 to 1. null uses the network's
             `pretrained_cfg` (timm) if present, ImageNet's mean for three channels, and otherwise
-            0.5
+            0.5. The items of your own datasets are never normalised
         std: standard deviation for input normalisation. null chooses it like `mean`, with 0.35 as
             the last resort
         output: index or name of the output that holds the logits, if the network returns several
@@ -192,6 +200,7 @@ class CustomModelSpec(ModelSpec):
     arguments: str = field(default="{}", metadata={"key": False})
     file: NetworkFile | GivenObject | None = field(default=None, metadata={"key": False})
     is_saved: bool = field(default=False, metadata={"key": False})
+    is_custom: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -336,11 +345,48 @@ _DRIFT_REQUIREMENTS = (
 )
 
 
+_NEEDS_LOOP = "this setting acts in p2pftl's training loop, which training.function replaces"
+_LOOP_SETTINGS = (
+    "privacy", "algorithm", "model.covariates", "compute.precision",
+    *(
+        f"training.{key}"
+        for key in (
+            "optimizer", "optimizer_args", "reset_optimizer", "decay", "schedule", "warmup",
+            "momentum", "weight_decay", "max_gradient_norm", "loss", "proximal", "drift_correction",
+            "shift", "flip", "rescan", "augment", "views",
+        )
+    ),
+)  # fmt: skip
+_FUNCTION_REQUIREMENTS = (
+    Requires(
+        "knowledge",
+        lambda knowledge: knowledge is None or knowledge.has_closed_form_head,
+        _NEEDS_LOOP,
+        "use a method that averages parameters, such as gossip or fedavg",
+    ),
+    Requires(
+        "transfer",
+        lambda transfer: type(transfer).loss is Transfer.loss,
+        "its loss term acts in p2pftl's training loop, which training.function replaces",
+        "add the term to the loss in your function",
+    ),
+    Requires(
+        "task",
+        lambda task: task.allows_training_function,
+        "the task's batches and loss are part of p2pftl's training loop, which training.function"
+        " replaces",
+        "use classification, or custom with your own function `evaluate`",
+    ),
+)
+
+
 @dataclass(frozen=True)
 class TrainingConfig(Component):
     """Hyperparameters of local training in one round.
 
     Attributes:
+        function: FILE:FUNCTION of your own training loop, `train(network, loader, round)`, or null
+            for the built-in loop. The loader follows `batch`, `epochs` and `steps`
         optimizer: sgd, adam, adamw, or the name of another torch.optim class (case-insensitive)
         lr: learning rate in the first round after the warm-up
         decay: factor by which the learning rate is multiplied in each round after the warm-up
@@ -385,6 +431,7 @@ class TrainingConfig(Component):
         rounds: number of rounds of the run; not a key of the file
     """
 
+    function: Annotated[UserFunction | None, FunctionOrName()] = field(default=None, kw_only=True)
     optimizer: str = "sgd"
     lr: Annotated[float, Gt(0), Le(100)] = 0.05
     decay: Annotated[float, Gt(0), Le(1)] = 1.0
@@ -418,7 +465,14 @@ class TrainingConfig(Component):
     @property
     def requires(self) -> tuple[Requires, ...]:
         """The requirements that these settings place on other scenario keys."""
+        if self.function:
+            return _FUNCTION_REQUIREMENTS
         return _DRIFT_REQUIREMENTS if self.drift_correction else ()
+
+    @property
+    def unsupported(self) -> Mapping[str, str]:
+        """The scenario settings that these settings rule out, as in `TaskPolicy`."""
+        return dict.fromkeys(_LOOP_SETTINGS, _NEEDS_LOOP) if self.function else {}
 
     @property
     def optimizer_arguments(self) -> dict[str, Any]:

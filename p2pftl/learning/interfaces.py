@@ -79,14 +79,14 @@ class LocalTrainingResult:
     """Result of one round of local training.
 
     Attributes:
-        loss: mean loss over the samples seen
+        loss: mean loss over the samples seen, or None if a user's loop gives none
         samples: samples seen, repeats counted
         optimizer_state: optimizer state for the next round, or None
         algorithm_state: state of the twin's algorithms after this training, or None
     """
 
     vector: Vector
-    loss: float
+    loss: float | None
     samples: int
     steps: int
     trained_fraction: float

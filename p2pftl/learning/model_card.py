@@ -40,7 +40,9 @@ class SeriesSelectionRules(TypedDict):
 class InputPreprocessingInfo(TypedDict):
     """How images are preprocessed for the network.
 
-    Sizes are in pixels. Spacing is in mm, or in pixels if the unit is grey.
+    Sizes are in pixels. Spacing is in mm, or in pixels if the unit is grey. A model that was
+    trained on a user's datasets takes their items unchanged. It has their `shape`, which is empty
+    unless the model is a classifier, and then also the `range` of their values.
     """
 
     unit: Literal["HU", "grey"]
@@ -63,7 +65,8 @@ class InputPreprocessingInfo(TypedDict):
     mean: NotRequired[list[float] | None]
     std: NotRequired[list[_Length] | None]
     deep_range: Annotated[tuple[float, float], Strict(False)] | None
-    dataset_range: NotRequired[Annotated[list[Annotated[list[float], Len(2, 2)]], Len(1, 3)] | None]
+    shape: NotRequired[Annotated[list[Annotated[int, Interval(ge=1, le=10**7)]], Len(0, 8)]]
+    range: NotRequired[Annotated[tuple[float, float], Strict(False)]]
 
 
 @with_config(_STRICT)

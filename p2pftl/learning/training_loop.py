@@ -26,7 +26,7 @@ from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.learning.algorithms.hooks import TrainingHooks
 from p2pftl.learning.batching import count_batches, iterate_batches
 from p2pftl.learning.config import TrainingConfig
-from p2pftl.learning.interfaces import Batch, TrainingDiverged
+from p2pftl.learning.interfaces import Batch, OptimizerState, TrainingDiverged
 from p2pftl.learning.networks.deep_supervision import get_main_output
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, FlatParameters, PhaseOptimizer
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
@@ -102,18 +102,18 @@ class TrainingResult:
 
     Attributes:
         vector: the whole model after local training
-        loss: mean task loss over the samples as they were seen
+        loss: mean task loss over the samples as they were seen, or None if a user's loop gives none
         samples: samples seen, repeats counted
         trained: names of the parameters that may differ from the start
         optimizer_state: optimizer state for the next round, or None with `reset_optimizer`
     """
 
     vector: Vector
-    loss: float
+    loss: float | None
     samples: int
     steps: int
     trained: tuple[str, ...]
-    optimizer_state: FlatOptimizerState | None
+    optimizer_state: OptimizerState | None
 
 
 def train_network(

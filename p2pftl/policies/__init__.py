@@ -46,6 +46,7 @@ _EXPORTS = {
     "learning.tasks.interfaces": ["DataShape", "TaskPolicy", "TwinSetup"],
     "learning.tasks.network_task": ["NetworkTask"],
     "learning.transfer": ["PartialTransfer", "Phase", "TrainingPlan", "Transfer"],
+    "learning.user_loop": ["TrainingRound"],
     "policies.attacks.interfaces": ["Attack", "AttackerView", "TriggerAttack"],
     "policies.robust": ["RobustAggregator"],
     "topology.graph": ["Topology", "TopologyPolicy", "build_static_topology", "resolve_twin_names"],

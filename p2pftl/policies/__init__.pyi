@@ -46,6 +46,7 @@ from p2pftl.learning.transfer import PartialTransfer as PartialTransfer
 from p2pftl.learning.transfer import Phase as Phase
 from p2pftl.learning.transfer import TrainingPlan as TrainingPlan
 from p2pftl.learning.transfer import Transfer as Transfer
+from p2pftl.learning.user_loop import TrainingRound as TrainingRound
 from p2pftl.policies.attacks.interfaces import Attack as Attack
 from p2pftl.policies.attacks.interfaces import AttackerView as AttackerView
 from p2pftl.policies.attacks.interfaces import TriggerAttack as TriggerAttack

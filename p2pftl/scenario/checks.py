@@ -50,6 +50,7 @@ _DATA_WORDS: dict[DataKind, str] = {
     "masks": "volumes with masks",
     "volume_labels": "volumes with class labels",
     "volume_targets": "volumes with target values",
+    "items": "PyTorch datasets",
 }
 # For each error code, the incident keys that can cause it. The error points at the first of these
 # keys that the scenario file contains.
@@ -73,7 +74,7 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
     # Check that the data, task and model fit together.
     yield from _check_data_kind(scenario)
     yield from _check_volumes(scenario)
-    yield from _caused_by("task", _check_unsupported(scenario))
+    yield from _check_unsupported(scenario)
     yield from find_window_conflicts(scenario)
     yield from _check_columns(scenario)
     yield from _check_metrics(scenario)
@@ -132,19 +133,28 @@ def _check_feature(scenario: Scenario, key: str, feature: Component) -> Iterator
 
 
 def _check_unsupported(scenario: Scenario) -> Iterator[Conflict]:
-    """Yield a conflict for each setting that the task does not support."""
-    task_name = get_policy_name(scenario.task)
-    if scenario.compute.precision == "bf16" and not scenario.task.supports_bf16:
-        yield Conflict("compute.precision", f"the task {task_name} does not support bfloat16")
-    for setting, reason in scenario.task.unsupported.items():
-        key, _, refused = setting.partition("=")
-        value, default = read_setting(scenario, key)
-        # "KEY=VALUE" rules out one value. A bare "KEY" rules out everything but the default.
-        is_unsupported = _format_value(value) == refused if refused else value != default
-        if is_unsupported:
-            is_policy = refused and is_dataclass(value)
-            problem = f"{reason} (the task is {task_name})"
-            yield Conflict(key, problem, "use another policy" if is_policy else LEAVE_OUT)
+    """Yield a conflict for each setting that the task, the data or the training rules out."""
+    task = scenario.task
+    task_name = get_policy_name(task)
+    if scenario.compute.precision == "bf16" and not task.supports_bf16:
+        problem = f"the task {task_name} does not support bfloat16"
+        yield Conflict("compute.precision", problem, cause="task")
+    by_cause = {
+        "task": {
+            key: f"{text} (the task is {task_name})" for key, text in task.unsupported.items()
+        },
+        "training": scenario.training.unsupported,
+        "data": scenario.data.source.unsupported,
+    }
+    for cause, unsupported in by_cause.items():
+        for setting, problem in unsupported.items():
+            key, _, refused = setting.partition("=")
+            value, default = read_setting(scenario, key)
+            # "KEY=VALUE" rules out one value. A bare "KEY" rules out everything but the default.
+            is_unsupported = _format_value(value) == refused if refused else value != default
+            if is_unsupported:
+                fix = "use another policy" if refused and is_dataclass(value) else LEAVE_OUT
+                yield Conflict(key, problem, fix, cause=cause)
 
 
 def _check_volumes(scenario: Scenario) -> Iterator[Conflict]:
@@ -235,6 +245,8 @@ def _check_data_kind(scenario: Scenario) -> Iterator[Conflict]:
 def _get_data_kind(source: DataSource) -> DataKind:
     if isinstance(source, Domains):
         return "domains"
+    if source.item_shape is not None:
+        return "items"
     if source.has_boxes:
         return "boxes"
     if source.has_masks:

@@ -217,7 +217,7 @@ class Federation:
         samples = [one for one in self.catalogue.samples if one not in left_out]
         tested = Counter(one.site or one.scanner for one in samples if one.split == "test")
         trained = {one.site or one.scanner for one in samples if one.split != "test"}
-        if foreign := sum(tested[site] for site in tested.keys() - trained):
+        if foreign := sum(tested[site] for site in tested.keys() - trained - {""}):
             yield (
                 f"{codes.SCANNER_MISMATCH} {foreign} of {tested.total()} test images are from no"
                 " training site, but count in the results of those sites; to score them apart,"
@@ -555,7 +555,7 @@ def build_federation(scenario: Scenario) -> Federation:
     scanners = {name: scenario.build_scanner(name) for name in topology.names}
     # List the data, and run the checks that depend on it.
     catalogue = list_scenario_samples(scenario, scanners)
-    scenario = _adopt_detected_colour(scenario, catalogue)
+    scenario = _adopt_detected_colour(data.source.adopt_catalogue(scenario, catalogue), catalogue)
     scenario.task.check_data(catalogue)
     check_backdoor_target(scenario, catalogue.classes)
     scripted = convert_to_seconds(scenario.incidents, scenario.seconds_per_day)

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 
 from p2pftl.data.holdout.partition_table import PartitionTable
 from p2pftl.learning.distillation.extension import has_extra_parameters
-from p2pftl.policies.attacks.interfaces import Attack
 from p2pftl.scenario.checks import read_setting
 from p2pftl.scenario.schema import Scenario
 
@@ -41,7 +40,7 @@ _OPTIMIZER_KEYS = tuple(
     for key in (
         "optimizer", "optimizer_args", "reset_optimizer", "lr", "decay", "schedule", "warmup",
         "momentum", "weight_decay", "max_gradient_norm", "batch", "epochs", "steps", "loss",
-        "proximal", "drift_correction", "shift", "flip", "augment", "views",
+        "proximal", "drift_correction", "shift", "flip", "augment", "views", "function",
     )
 )  # fmt: skip
 
@@ -115,7 +114,7 @@ def _list_keys_that_need_exchange(scenario: Scenario) -> Iterator[str]:
         yield "algorithm"
     if scenario.transfer.only_limits_sharing:
         yield "transfer"
-    if all(type(one.attack).poison_data is Attack.poison_data for one in scenario.attacks):
+    if not any(one.attack.poisons_data for one in scenario.attacks):
         yield "attacks"
 
 

@@ -266,6 +266,8 @@ def read_architecture(
         raise explain_validation_error(error, Document(value, {(): "model file"}, {})) from None
     channels = card["input"].get("channels", 1)
     model = replace(found.model, volume_slices=slices, image_size=size, image_channels=channels)
+    if "shape" in card["input"]:
+        model = replace(model, item_shape=tuple(card["input"]["shape"]))
     return found.task, _detach_from_weights(model, card)
 
 

@@ -194,7 +194,8 @@ def describe_cache(scenario: Scenario, layout: ParameterLayout) -> str:
         kept.append("decoded images")
     trained = set(scenario.transfer.plan(0, layout).phase.trained)
     trains_only_head = trained <= {*layout.names_in_groups(layout.depth - 1)}
-    if trains_only_head and find_feature_folder(scenario.model, scenario.feature_cache):
+    reuses_features = trains_only_head and "feature_cache.memory" not in scenario.task.unsupported
+    if reuses_features and find_feature_folder(scenario.model, scenario.feature_cache):
         kept.append("features")
     place = f"are kept in {get_cache_folder()} (patient data; see p2pftl cache)"
     return f"{' and '.join(kept)} {place}" if kept else ""

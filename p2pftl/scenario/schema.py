@@ -20,7 +20,6 @@ from p2pftl.core.plugins.policy_files import PolicyFile
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings, TwinScanner
 from p2pftl.data.bags import Pooling
-from p2pftl.data.cohort import SiteSource
 from p2pftl.data.columns import Columns
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.data.sources.domains import Domains
@@ -292,15 +291,14 @@ class Scenario:
 
     def __post_init__(self) -> None:
         """Copy settings between sections that depend on each other, such as the image size."""
-        source = self.data.source
-        if isinstance(source, SiteSource) and source.columns != self.columns:
-            source = replace(source, columns=self.columns)
-            object.__setattr__(self, "data", replace(self.data, source=source))
+        source = self.data.source.adapt_to_scenario(self)
+        object.__setattr__(self, "data", replace(self.data, source=source))
         model = replace(
             self.model,
             volume_slices=source.volume_slices,
             image_size=source.size,
             image_channels=source.image_channels,
+            item_shape=source.item_shape,
         )
         object.__setattr__(self, "model", model)
         object.__setattr__(self, "training", replace(self.training, rounds=self.rounds))

@@ -168,8 +168,9 @@ def run_tutorial(docs_folder: Path) -> None:
 )
 @pytest.mark.slow
 def test_documented_commands_and_python_snippets_run(
-    page: str, docs_folder: Path, examples: None
+    page: str, docs_folder: Path, examples: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.syspath_prepend(docs_folder)  # a snippet may import a file that its page saves
     if Path(page).stem in ("predict", "evaluate", "rescan") and "how-to" in page:
         run_tutorial(docs_folder)
     save_files(page, docs_folder)

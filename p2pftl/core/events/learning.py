@@ -46,12 +46,13 @@ class TrainingFinished(Event):
     """Local training ended.
 
     Attributes:
+        loss: mean loss, or None if a user's training function returns none
         samples: samples seen, repeats counted
         trained: fraction of the parameters that was trained
     """
 
     round: int
-    loss: float
+    loss: float | None
     samples: int
     steps: int
     trained: float

@@ -90,6 +90,6 @@ def _raise_missing(reference: str, *arguments: object, **keywords: object) -> No
         codes.USER_CODE_NOT_LOADED,
         f"{get_object_name(reference)} was passed as a Python object, and objects are not saved",
         fix="pass it again in Python under the same key, as in p2pftl.run(folder, model=...,"
-        ' training={"loss": ...}) or p2pftl.load_model(file, model=...). The command line and'
-        " live sites take only FILE:NAME",
+        ' data=..., training={"loss": ...}) or p2pftl.load_model(file, model=...). The command'
+        " line and live sites take only FILE:NAME",
     )

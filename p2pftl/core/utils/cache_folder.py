@@ -14,7 +14,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.atomic_write import make_private_folder
 
-Part = Literal["decoded", "features", "datasets", "synthetic"]
+Part = Literal["decoded", "features", "synthetic"]
 SITE_CACHE = "cache"  # a live site keeps its cache in this subfolder of the site folder
 ORIGIN_FILE = "origin"  # in the folder of a decoded data set; holds its path
 

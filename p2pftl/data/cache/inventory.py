@@ -18,8 +18,8 @@ from p2pftl.core.utils.cache_folder import (
     translate_cache_errors,
 )
 
-# Match only names that p2pftl creates: the cache may share its folder with unrelated `datasets` or
-# `features` folders.
+# Match only names that p2pftl creates: the cache may share its folder with an unrelated `features`
+# folder.
 _OWN_NAME = re.compile(r"[0-9a-f]{16,}|\.p2pftl-.*")
 
 

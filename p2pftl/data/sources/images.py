@@ -109,8 +109,6 @@ class Images(FileSource):
         stretch: true stretches non-square images to a square, and false pads them with black
         broken: how to handle bad files, bad table lines and conflicting copies. `refuse` lists
             them all and stops with an error. `skip` leaves them out and counts them.
-        dataset_range: the values of black and white in each channel of the original dataset.
-            `p2pftl.run` sets this key when it copies a Python dataset to image files.
         colour: true reads the images as RGB, and false as grey. null chooses RGB if at least half
             of the images are in colour.
         hu_window: for pictures of CT slices, the window (centre, width) in HU that they show from
@@ -130,7 +128,6 @@ class Images(FileSource):
     window: Window | None = None
     stretch: bool = True
     broken: Literal["refuse", "skip"] = "refuse"
-    dataset_range: tuple[tuple[float, float], ...] | None = None
     colour: bool | None = None
     hu_window: Window | None = None
     pixel_mm: PixelSize | None = None
@@ -219,10 +216,6 @@ class Images(FileSource):
         colourings = [image.colouring for image in results if isinstance(image, ImageMetadata)]
         if self.colour is not None or not colourings:
             return False
-        if self.dataset_range:
-            # A network must get a Python dataset unchanged. The copy of an image is an RGB file
-            # only if its channels differ.
-            return any(colouring is not None for colouring in colourings)
         return colourings.count(ColourCoverage.FULL) >= MIN_COLOUR_IMAGES * len(colourings)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
@@ -324,9 +317,8 @@ class Images(FileSource):
         reasons += [not_square for image in facts if not image.is_square]
 
     def describe_preprocessing(self) -> dict[str, object]:
-        ranges = {"dataset_range": self.dataset_range} if self.dataset_range else {}
         window = {"hu_window": self.hu_window} if self.hu_window else {}
-        return {"stretch": self.stretch, "deep_range": self.value_range_16bit, **ranges, **window}
+        return {"stretch": self.stretch, "deep_range": self.value_range_16bit, **window}
 
     def _check_contrast(
         self, facts: Sequence[ImageMetadata], root: str, notes: WarningCollector

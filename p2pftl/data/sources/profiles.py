@@ -110,7 +110,7 @@ def measure_histograms(
     groups = _sample_evenly([*group_by_patient(samples).values()], patients)
     chosen = [_sample_evenly(own, SAMPLED_IMAGES) for own in groups]
     cohort: object = source.read([sample for own in chosen for sample in own]) if chosen else None
-    if not isinstance(cohort, Cohort | VolumeCohort):
+    if not isinstance(cohort, Cohort | VolumeCohort) or source.item_shape is not None:
         return np.zeros((0, BINS))
     images = iter(cohort.pixels if isinstance(cohort, Cohort) else cohort.volumes)
     limits = RANGES[cohort.unit]

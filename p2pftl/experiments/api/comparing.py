@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import html
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -35,8 +35,12 @@ def compare(
     seeds: int | Iterable[int] | None = None,
     folds: int | Literal["sites"] | None = None,
     model: object = None,
-    data: Mapping[Any, Any] | str | None = None,
+    data: object = None,
+    validation: object = None,
     test: object = None,
+    train: Callable[..., object] | str | None = None,
+    evaluate: Callable[..., object] | str | Mapping[str, object] | None = None,
+    monitor: Mapping[str, Literal["max", "min"]] | None = None,
     out: PathOrText | None = None,
     baseline: str | None = None,
     jobs: int | None = None,
@@ -47,8 +51,8 @@ def compare(
 ) -> Comparison:
     """Compare methods or variants over several seeds, as `p2pftl compare` does.
 
-    For `scenario`, `model`, `data`, `test`, `trust` and `settings` see `run`. Finished
-    runs in `out` are kept, so the same call continues after an interrupt.
+    For `scenario`, the arguments from `model` to `monitor`, `trust` and `settings` see `run`.
+    Finished runs in `out` are kept, so the same call continues after an interrupt.
 
     Args:
         methods: method names such as "gossip" and "fedavg". None compares the scenario's variants,
@@ -79,7 +83,8 @@ def compare(
         methods = DEFAULT_METHODS
     source = scenario if isinstance(scenario, Mapping | None) else Path(scenario).expanduser()
     # The comparison takes command-line options, so convert the Python arguments to that form.
-    settings |= {"model": model, "data": data, "test": test}
+    settings |= {"model": model, "data": data, "validation": validation, "test": test}
+    settings |= {"train": train, "evaluate": evaluate, "monitor": monitor}
     with (
         resolve_scenario_arguments(source, settings, executor) as (file, overrides),
         restore_torch_settings(),

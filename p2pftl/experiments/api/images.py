@@ -1,9 +1,9 @@
-"""Convert tensors, arrays and PIL images to the 8-bit images that twins work on."""
+"""Convert tensors, arrays and PIL images to the input of a trained model."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -14,14 +14,15 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.colour import LACKS_COLOUR, MADE_GREY, compute_luma, repeat_as_rgb
 from p2pftl.data.findings import summarize_skip_reasons
 
-Values = npt.NDArray[np.float32]
-ValueRange = Sequence[Sequence[float]]
-"""For each channel, the values that stand for black and for white."""
+if TYPE_CHECKING:
+    from torch import Tensor
 
-UNIT_RANGE = [[0.0, 1.0]]
-WINDOW_FIX = "apply a window to HU, for lungs ((hu + 1300) / 1500).clip(0, 1)"
+Values = npt.NDArray[np.float32]
+
 _COLOUR_TOLERANCE = 1.0  # grey levels by which channels may differ, for rounding
 _RANGE_TOLERANCE = 0.25  # fraction of the training range by which new images may exceed it
+_MANY_VALUES = 256
+_SAME_TRANSFORMS = "apply exactly the same window and transforms as in training"
 
 
 @runtime_checkable
@@ -69,33 +70,33 @@ def to_float_image(image: object, where: str) -> Values:
     return array.astype(np.float32) / np.float32(255 if array.dtype == np.uint8 else 1)
 
 
-def scale_to_8_bit_range(values: Values, value_range: ValueRange) -> Values:
-    """Return an image [C, H, W] as 8-bit levels, neither rounded nor clipped to 0..255.
+def convert_items(inputs: Any, shape: Sequence[int], value_range: Sequence[float]) -> Tensor:
+    """Return one or more inputs of a model that was trained on datasets, as [N, *shape] float32.
 
-    Returns:
-        [3, H, W] for a colour image, and [H, W] for a grey image. The channels of a grey image
-        that were normalised differently become equal again.
+    Args:
+        value_range: smallest and largest value of the datasets' inputs
+
+    Raises:
+        DataError: E331 if the shape or value range differs from that of the datasets
     """
-    black, white = np.array(value_range, np.float32).T[:, :, None, None]
-    levels: Values = (values - black) * (255 / (white - black))
-    if np.ptp(levels, axis=0).max() > _COLOUR_TOLERANCE:
-        return levels
-    return levels[0]  # type: ignore[no-any-return]
+    import torch
+
+    parts = [*map(convert_to_array, inputs if isinstance(inputs, list) else [inputs])]
+    batches = [part[None] if part.ndim == len(shape) else part for part in parts]
+    if {batch.shape[1:] for batch in batches} != {tuple(shape)} or not sum(map(len, batches)):
+        found = list(parts[0].shape) if parts else "none"
+        problem = f"the model takes inputs of the shape {list(shape)}; found: {found}"
+        raise DataError(codes.INVALID_ARRAY_SHAPE, problem, fix=_SAME_TRANSFORMS)
+    values = np.concatenate(batches, dtype=np.float32)
+    _check_range([values], *value_range)
+    return torch.from_numpy(values)
 
 
-def round_grey_levels(levels: Values) -> npt.NDArray[np.uint8]:
-    """Clip grey levels to 0..255 and round them to uint8."""
-    return np.asarray(np.rint(levels.clip(0, 255)), np.uint8)
-
-
-def convert_batch(
-    images: Any, size: int, value_range: ValueRange, *, is_colour: bool
-) -> tuple[Values, list[str]]:
+def convert_batch(images: Any, size: int, *, is_colour: bool) -> tuple[Values, list[str]]:
     """Convert images to 8-bit values [N, size, size] or [N, 3, size, size], and list the changes.
 
     Args:
         images: one image, a batch [N, H, W] or [N, C, H, W], or a list of images
-        value_range: value range of the training images
         is_colour: whether the training images were read in colour
 
     Raises:
@@ -111,8 +112,8 @@ def convert_batch(
         found = ", ".join(f"{height} x {width}" for height, width in sorted(sides)[:3])
         problem = f"the model takes images of {size} x {size} pixels; found: {found or 'none'}"
         raise DataError(codes.INVALID_ARRAY_SHAPE, problem, fix="resize the images as in training")
-    _check_range(values, value_range)
-    levels, notes = _match_channels(values, value_range, is_colour=is_colour)
+    _check_range(values, 0.0, 1.0)
+    levels, notes = _match_channels(values, is_colour=is_colour)
     clipped = sum(np.abs(image - 127.5).max() > 128 for image in levels)
     if clipped:
         note = f"{clipped} of {len(levels)} images are clipped to the range of the training images"
@@ -120,25 +121,15 @@ def convert_batch(
     return levels.clip(0, 255), notes
 
 
-def _match_channels(
-    values: Sequence[Values], value_range: ValueRange, *, is_colour: bool
-) -> tuple[Values, list[str]]:
+def _match_channels(values: Sequence[Values], *, is_colour: bool) -> tuple[Values, list[str]]:
     """Scale images to the 8-bit range, and convert them to the model's number of channels."""
-    has_common_range = not np.ptp(value_range, axis=0).any()
     images = []
     converted = 0
-    for number, image in enumerate(values):
-        levels = scale_to_8_bit_range(image, value_range)
-        has_colours = levels.ndim == 3
-        # If each channel has its own range, colours can also result from a wrong normalisation.
-        if has_colours and not has_common_range and (len(image) == 1 or not is_colour):
-            raise DataError(
-                codes.INVALID_ARRAY_SHAPE,
-                "the image differs from the training images in its channels, colours or"
-                " normalisation",
-                where=f"image {number}",
-                fix="put transforms.Grayscale(3) before the transforms that were used in training",
-            )
+    for image in values:
+        levels = image * 255
+        has_colours = np.ptp(levels, axis=0).max() > _COLOUR_TOLERANCE
+        if not has_colours:
+            levels = levels[0]
         if has_colours != is_colour:
             levels = repeat_as_rgb(levels) if is_colour else compute_luma(levels)
             converted += 1
@@ -147,18 +138,18 @@ def _match_channels(
     return np.stack(images), [*map(str, summarize_skip_reasons(reasons, len(images), "images"))]
 
 
-def _check_range(values: Sequence[Values], value_range: ValueRange) -> None:
-    """Reject images that far exceed the training range or lack the training normalisation."""
+def _check_range(values: Sequence[Values], black: float, white: float) -> None:
+    """Reject inputs that far exceed the training range or lack the training normalisation."""
     low = min(image.min() for image in values)
     high = max(image.max() for image in values)
-    black = np.min(value_range)
-    white = np.max(value_range)
     margin = _RANGE_TOLERANCE * (white - black)
     was_normalised = black < -_RANGE_TOLERANCE or white > 1 + _RANGE_TOLERANCE
-    if low < black - margin or high > white + margin or (was_normalised and 0 <= low <= high <= 1):
+    # A few values, such as one row of a table, can lie between 0 and 1 by chance.
+    is_unit_range = 0 <= low <= high <= 1 and sum(image.size for image in values) >= _MANY_VALUES
+    if not black - margin <= low <= high <= white + margin or (was_normalised and is_unit_range):
         raise DataError(
             codes.INVALID_ARRAY_SHAPE,
-            f"the images have values from {low:.3g} to {high:.3g} (uint8 counts as 0 to 1), but the"
-            f" training images had values from {black:.3g} to {white:.3g}",
-            fix="apply exactly the same window and transforms as in training",
+            f"the inputs have values from {low:.3g} to {high:.3g}, but the training inputs had"
+            f" values from {black:.3g} to {white:.3g}",
+            fix=_SAME_TRANSFORMS,
         )

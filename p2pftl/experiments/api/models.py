@@ -13,7 +13,7 @@ from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.core.plugins.given_objects import GivenObject, provide_objects
 from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.logs import notices, show_notices
-from p2pftl.experiments.api.images import UNIT_RANGE, ShapedArray, convert_batch
+from p2pftl.experiments.api.images import ShapedArray, convert_batch, convert_items
 from p2pftl.experiments.api.policy_objects import convert_objects
 from p2pftl.experiments.api.tables import make_table
 from p2pftl.experiments.inference import trained_model
@@ -78,14 +78,10 @@ class Model:
         """Return the network in evaluation mode; it takes images [B, C, H, W] from 0 to 1.
 
         C is 3 (RGB) for a model that was trained in colour, else 1.
-        A network that was trained on PyTorch datasets takes their value range and channels instead.
+        A network that was trained on PyTorch datasets takes their items instead.
         See docs/how-to/predict.md for the output of each task.
         """
-        if not (value_range := self.card["input"].get("dataset_range")):
-            return self._trained.network
-        from p2pftl.experiments.api.networks import DatasetInput
-
-        return DatasetInput(self._trained.network, value_range, self._trained.data.channels).eval()
+        return self._trained.network
 
     @show_notices()
     @show_progress()
@@ -103,8 +99,8 @@ class Model:
         Args:
             inputs: files, folders or zip files, or lists of them. Or images as tensors, arrays or
                 PIL images: a single image ([H, W], [1, H, W], [3, H, W]), a batch [N, C, H, W], or
-                a list. Images must have the size and value range of the training datasets. If the
-                model was trained on files, pass uint8 or floats from 0 to 1.
+                a list, in uint8 or as floats from 0 to 1. A classifier that was trained on PyTorch
+                datasets takes one or more inputs that are like those of its items.
             masks: folder for the masks of a segmentation; it must not exist
             by: unit of each row: "image", "folder", or for DICOM "series", "study" or "patient".
                 For files, the default is the unit that was labelled in training.
@@ -133,9 +129,12 @@ class Model:
         return make_table(predictions.rows, None)
 
     def _predict_images(self, images: object) -> Predictions:
-        from p2pftl.experiments.inference.prediction import predict_pixels
+        from p2pftl.experiments.inference.prediction import predict_items, predict_pixels
 
         form = self._trained.card["input"]
+        if "shape" in form:
+            shape = self._trained.task.make_example(self._trained.data).shape[1:]
+            return predict_items(self._trained, convert_items(images, shape, form["range"]))
         if "masks" in self._trained.task.data_kinds and form["unit"] == "grey":
             problem = "a segmentation model reads and writes files, and takes no tensor"
             fix = 'pass pictures, or the file of numpy.savez("new.npz", images=images)'
@@ -143,9 +142,8 @@ class Model:
         if form["slices"] or not form["size"] or "masks" in self._trained.task.data_kinds:
             problem = "a model for volumes needs their spacing, which a tensor lacks"
             raise UsageError(codes.CANNOT_USE_MODEL, problem, fix="pass NIfTI or DICOM files")
-        value_range = form.get("dataset_range") or UNIT_RANGE
         is_colour = is_read_in_colour(form)
-        pixels, notes = convert_batch(images, form["size"], value_range, is_colour=is_colour)
+        pixels, notes = convert_batch(images, form["size"], is_colour=is_colour)
         predictions = predict_pixels(self._trained, pixels)
         predictions.notes += notes
         return predictions

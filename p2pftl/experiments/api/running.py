@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -30,8 +30,12 @@ def run(
     scenario: PathOrText | Mapping[str, object] | None = None,
     *,
     model: object = None,
-    data: Mapping[Any, Any] | str | None = None,
+    data: object = None,
+    validation: object = None,
     test: object = None,
+    train: Callable[..., object] | str | None = None,
+    evaluate: Callable[..., object] | str | Mapping[str, object] | None = None,
+    monitor: Mapping[str, Literal["max", "min"]] | None = None,
     out: PathOrText | None = None,
     variant: str | None = None,
     method: str | None = None,
@@ -54,13 +58,21 @@ def run(
         model: an `nn.Module`, which is copied with its weights and `requires_grad` flags; or a
             class or function that returns a module, and may take the number of classes; or a name
             or `model` section as in a scenario, whose `use` may be any of these objects
-        data: site -> map-style dataset of (image, label) or (image, label, patient), a DataLoader
-            of such a dataset, or (images, labels); or a `data` section as in a scenario. Images
-            must be squares of one size, [H, W], [1, H, W] or [3, H, W]. They are copied as
-            8-bit images to ~/.cache/p2pftl/datasets. A `model` passed as an object receives them in
-            the datasets' original value range.
-        test: a test set on which every twin is scored, or site -> that site's test set, in the same
-            forms as the datasets in `data`. None holds out a fifth of each site's patients.
+        data: site -> dataset, or one dataset that is divided among the twins of `topology`; or a
+            `data` section as in a scenario, whose `use` may be either of these. A dataset is a
+            map-style `Dataset`, a `DataLoader`, a tuple of arrays, or a `p2pftl.Data` with labels,
+            patients or a `collate_fn`. The network gets its items unchanged. Without `evaluate`,
+            an item is (input, label), (input, label, patient) or {"image": ..., "label": ...}.
+        validation: validation data in the form of `data`. None holds out a fifth of each twin's
+            patients.
+        test: a test set on which every twin is scored, or site -> that site's test set. None holds
+            out a fifth of each site's patients.
+        train: your own `train(network, loader, round)`, which changes the network in place and may
+            return the mean loss. See `p2pftl.policies.TrainingRound`. None uses p2pftl's loop.
+        evaluate: your own `evaluate(network, loader)`, which returns a dictionary of numbers, or
+            the section `evaluate` of a scenario. None scores the network as a classifier.
+        monitor: the name of each number that `evaluate` returns, with "max" if higher is better
+            and "min" otherwise. The first one leads the report.
         out: folder of the run; None for runs/NAME-TIME
         variant: name of the variant of the scenario to run
         method: name of a method, such as "fedavg", that overrides the scenario's method
@@ -95,7 +107,8 @@ def run(
         resume = True
     elif isinstance(source, Path) and folder:
         check_outside_scenario(folder, source, "run")
-    settings |= {"model": model, "data": data, "test": test}
+    settings |= {"model": model, "data": data, "validation": validation, "test": test}
+    settings |= {"train": train, "evaluate": evaluate, "monitor": monitor}
     with (
         grant_trust(trust),
         resolve_scenario_arguments(source, settings, executor, resume=resume) as provided,

@@ -105,7 +105,7 @@ class Run:
         """
         rows = []
         for _, event in event_log.read_events(self.path / event_log.EVENTS_FILE):
-            if isinstance(event, events.TrainingFinished):
+            if isinstance(event, events.TrainingFinished) and event.loss is not None:
                 rows.append((event.round + 1, event.t, event.twin, "train", "loss", event.loss))
             elif isinstance(event, events.Scored):
                 rows += [

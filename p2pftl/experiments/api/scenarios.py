@@ -13,27 +13,12 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.given_objects import GivenObject, provide_objects
 from p2pftl.core.utils.bundled_scenarios import resolve_scenario_name
-from p2pftl.experiments.api.images import ShapedArray
+from p2pftl.experiments.api.datasets import describe_datasets, holds_datasets
 from p2pftl.experiments.api.policy_objects import convert_objects
 from p2pftl.scenario.parsing.yaml_text import parse_yaml, read_document, use_in_memory_document
 
-DEFAULT_SCENARIO = {
-    "name": "python",
-    "rounds": 10,
-    "topology": {"use": "complete"},
-    "training": {"optimizer": "adam", "lr": 0.001},
-}
-# Keys of `data` that apply to any source.
-_SPLIT_KEYS = (
-    "test",
-    "validation",
-    "permuted_labels",
-    "seed",
-    "folds",
-    "fold",
-    "per_patient",
-    "one_image_per_patient",
-)
+DEFAULT_SCENARIO = {"name": "python", "rounds": 10, "topology": {"use": "complete"}}
+DEFAULT_TRAINING = {"training": {"optimizer": "adam", "lr": 0.001}}  # of p2pftl's own loop
 
 
 @contextmanager
@@ -50,10 +35,10 @@ def resolve_scenario_arguments(
 
     Args:
         scenario: file, name of a bundled scenario, or content; None for `DEFAULT_SCENARIO`
-        settings: keys to change, which may hold Python objects. `model`, `data` and `test` may be
-            None for no change.
-        resume: whether a run is resumed; `model` and `data` are then merged into the saved sections
-            instead of replacing them
+        settings: keys to change, which may hold Python objects, and the arguments of `run` from
+            `model` to `monitor`, which are None for no change
+        resume: whether a run is resumed; `model`, `task` and `data` are then merged into the saved
+            sections instead of replacing them
 
     Raises:
         P2pftlError: for an argument that cannot be used
@@ -61,93 +46,61 @@ def resolve_scenario_arguments(
     if executor not in ("local", "ray"):
         problem = f"unknown executor {executor}"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="allowed: local, ray")
-    is_object = _is_object(settings.get("model"))
+    settings = _name_own_functions(settings)
+    datasets = {key: settings.pop(key, None) for key in ("data", "validation", "test")}
+    _check_datasets(datasets, has_scenario=scenario is not None)
     objects: list[GivenObject] = []
-    scenario = convert_objects(scenario, objects)
+    if scenario is None:
+        has_function = "training.function" in settings or "function" in settings.get("training", ())
+        scenario = DEFAULT_SCENARIO if has_function else DEFAULT_SCENARIO | DEFAULT_TRAINING
     settings = dict(convert_objects(settings, objects))
-    model = settings.pop("model", None)
-    data = settings.pop("data", None)
-    test = settings.pop("test", None)
-    if test is not None and not (_holds_images(data) and _holds_images(test)):
-        problem = "`test` must hold images, and needs datasets in `data`"
-        fix = "for files, mark the test images in a column split; for a fraction, set data.test"
-        raise UsageError(codes.INVALID_OPTIONS, problem, where="test", fix=fix)
-    if scenario is None and data is None:
-        fix = 'pass data={"north": dataset, "south": dataset}, or a scenario'
-        raise UsageError(codes.INVALID_OPTIONS, "neither data nor a scenario was given", fix=fix)
     if isinstance(scenario, Path):
         path = resolve_scenario_name(scenario)
         document = read_document(path)
     else:
-        text = _dump(DEFAULT_SCENARIO if scenario is None else scenario)
         path = Path("scenario")
-        document = parse_yaml(text, "", fixed_place="scenario")
-    if _holds_images(data):
-        data, twins = _convert_datasets(data, test, document.value.get("data"))
-        settings |= _name_twins(twins, settings.get("topology", document.value.get("topology")))
-        # A common test set belongs to no site, so every twin is scored on all of it.
-        has_lead = "lead" in (document.value.get("evaluate") or {})
-        if not (isinstance(test, Mapping | None) or has_lead):
-            settings = {"evaluate.lead": "all"} | settings
-        if is_object:
-            model = _undo_scaling(data["dataset_range"]) | model
-    sections = {key: part for key, part in (("model", model), ("data", data)) if part is not None}
+        document = parse_yaml(_dump(convert_objects(scenario, objects)), "", fixed_place="scenario")
+    data = datasets["data"]
+    if holds_datasets(data):
+        data, names = describe_datasets(datasets, document.value, settings.get("topology"))
+        settings |= names
+    given = {key: settings.pop(key, None) for key in ("model", "task")}
+    given["data"] = convert_objects(data, objects, "data")
+    sections = {key: part for key, part in given.items() if part is not None}
     overrides = [*_write_overrides(sections, merge=resume), *_write_overrides(settings)]
     with use_in_memory_document(path, document), provide_objects(objects):
         yield path, overrides
 
 
-def _is_object(model: object) -> bool:
-    """Return whether `model`, or its `use`, is a module, class or function."""
-    return callable(model.get("use") if isinstance(model, Mapping) else model)
+def _name_own_functions(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Move the arguments `train`, `evaluate` and `monitor` to their keys in a scenario."""
+    settings = dict(arguments)
+    if train := settings.pop("train", None):
+        settings["training.function"] = train
+    evaluate = settings.pop("evaluate", None)
+    task = {"monitor": settings.pop("monitor", None), "evaluate": None}
+    if isinstance(evaluate, str) or callable(evaluate):
+        task["evaluate"] = evaluate
+    elif evaluate is not None:
+        settings["evaluate"] = evaluate
+    if keys := {key: value for key, value in task.items() if value is not None}:
+        if "task" in settings:
+            problem = "`evaluate` and `monitor` define the task, but `task` is given too"
+            raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave out `task`")
+        settings["task"] = {"use": "custom", **keys}
+    return settings
 
 
-def _holds_images(value: object) -> bool:
-    """Return whether a value contains a dataset or an image rather than plain settings."""
-    if isinstance(value, Mapping):
-        return any(map(_holds_images, value.values()))
-    if isinstance(value, list | tuple):
-        return any(map(_holds_images, value))
-    if isinstance(value, ShapedArray):
-        return len(value.shape) >= 2
-    return not isinstance(value, str | int | float | PathLike | None)
-
-
-def _convert_datasets(
-    data: object, test: object, section: object
-) -> tuple[dict[str, Any], list[str]]:
-    """Copy the datasets, and return the new `data` section and the names of the twins."""
-    from p2pftl.experiments.api.datasets import copy_datasets
-
-    if not isinstance(data, Mapping) or "use" in data:
-        fix = 'pass a dataset for each site: data={"north": dataset, "south": dataset}'
-        problem = "`data` is neither a section of a scenario nor a mapping of datasets"
-        raise UsageError(codes.INVALID_OPTIONS, problem, where="data", fix=fix)
-    copied, twins = copy_datasets(data, test)
-    keys = section if isinstance(section, Mapping) else {}
-    return copied | {key: keys[key] for key in (*_SPLIT_KEYS, "colour") if key in keys}, twins
-
-
-def _name_twins(twins: list[str], topology: Any) -> dict[str, Any]:
-    """Return the overrides that set the topology's twin names, or {} if they already match."""
-    keys = topology if isinstance(topology, Mapping) else {"use": topology}
-    if keys.get("use") == "file":
-        problem = (
-            "a topology from a file has its own twin names, so the twins cannot be named after "
-            "the datasets"
-        )
-        raise UsageError(codes.INVALID_OPTIONS, problem, fix="choose another topology")
-    if set(keys.get("names") or ()) == set(twins):
-        return {}
-    return {"topology.names": twins} | ({"topology.use": "complete"} if topology is None else {})
-
-
-def _undo_scaling(value_range: list[list[float]]) -> dict[str, list[float]]:
-    """Return the `mean` and `std` that map 0..1 images back to their original value range."""
-    return {
-        "mean": [(0 - black) / (white - black) for black, white in value_range],
-        "std": [1 / (white - black) for black, white in value_range],
-    }
+def _check_datasets(datasets: Mapping[str, object], *, has_scenario: bool) -> None:
+    for key in ("validation", "test"):
+        held_out = datasets[key]
+        if held_out is not None and not all(map(holds_datasets, (datasets["data"], held_out))):
+            problem = f"`{key}` must be a dataset, and needs datasets in `data`"
+            fix = f"for files, mark the images in a column split; for a fraction, set data.{key}"
+            raise UsageError(codes.INVALID_OPTIONS, problem, where=key, fix=fix)
+    if not has_scenario and datasets["data"] is None:
+        fix = 'pass data={"north": dataset, "south": dataset}, or a scenario'
+        raise UsageError(codes.INVALID_OPTIONS, "neither data nor a scenario was given", fix=fix)
 
 
 def _write_overrides(

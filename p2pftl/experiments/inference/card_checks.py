@@ -35,7 +35,12 @@ def validate_model_card_for_task(card: ModelCard, task: TaskPolicy, where: str) 
     images = card["input"]
     masks = "masks" in task.data_kinds
     volumes = masks or images["slices"]
-    needed = {"size": not masks, "window": volumes or images["unit"] == "HU", "spacing": volumes}
+    needed = {
+        "size": not (masks or "shape" in images),
+        "range": images.get("shape"),
+        "window": volumes or images["unit"] == "HU",
+        "spacing": volumes,
+    }
     for key, is_needed in needed.items():
         if is_needed and images.get(key) is None:
             raise make_card_error(f"input.{key}", where)

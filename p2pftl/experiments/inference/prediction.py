@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, groupby, islice
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -92,6 +92,9 @@ from p2pftl.learning.tasks.out_of_distribution import (
     compute_histogram,
     measure_distances,
 )
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 BATCH = 256  # images in memory at once
 MAX_EXAMPLES = 48
@@ -246,10 +249,11 @@ def predict_files(
     """
     import torch
 
+    check_reads_files(model)
     images = choose_preprocessing(model, paths)
     by = choose_grouping_level(model, images, by)
     result = Predictions()
-    result.notes += [*model.list_notes(), *check_dataset_range(model), *_check_level(model, by)]
+    result.notes += [*model.list_notes(), *_check_level(model, by)]
     if covariates := read_covariates(model, table):
         result.notes += covariates.notes
     with torch.no_grad():
@@ -321,20 +325,20 @@ def _report_familiarity(model: TrainedModel, result: Predictions) -> None:
         )
 
 
-def check_dataset_range(model: TrainedModel) -> list[str]:
-    """Check that a model trained on PyTorch datasets can read files, and return any notes.
-
-    Raises:
-        UsageError: E620 if the datasets' value range was not 0 to 1
-    """
-    channels = model.card["input"].get("dataset_range") or ()
-    if any(channel != [0, 1] for channel in channels):
-        problem = "the model was trained on datasets whose values are not from 0 to 1, unlike files"
-        fix = "in Python, apply the same transforms and pass the tensor to predict"
+def check_reads_files(model: TrainedModel) -> None:
+    """Raise E620 unless p2pftl knows how to turn files into the model's input."""
+    if "shape" in model.card["input"]:
+        problem = "the model was trained on PyTorch datasets, whose transforms p2pftl does not have"
+        fix = "in Python, apply the same transforms, and pass the tensor to the model"
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(model.path), fix=fix)
-    if not channels:
-        return []
-    return ["the model was trained on datasets, whose transforms are not applied to files"]
+
+
+def predict_items(model: TrainedModel, inputs: Tensor) -> Predictions:
+    """Run a classifier on inputs [N, ...] that are like the items of its training datasets."""
+    from p2pftl.data.datasets.cohort import make_tensor_cohort
+
+    rows = predict_cohort(model, make_tensor_cohort(inputs))
+    return _finish_table(model, [{"image": k} | row for k, row in enumerate(rows)])
 
 
 def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Predictions:
@@ -352,7 +356,12 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Pred
         hu = np.rint(centre + (pixels / 255 - 0.5) * width).astype(np.int16)
         cohort = Cohort(hu, labels, "HU", (centre, width))
     rows = _tabulate_predictions(model, origins, prepare_input(model, cohort))
-    result = Predictions([*rows], model.list_notes())
+    return _finish_table(model, [*rows])
+
+
+def _finish_table(model: TrainedModel, rows: list[Row]) -> Predictions:
+    """Add the notes to predictions for images in memory, and build their table."""
+    result = Predictions(rows, model.list_notes())
     _report_familiarity(model, result)
     result.notes += _check_level(model, "image")
     result.build_table(model, "image")

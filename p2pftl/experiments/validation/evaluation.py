@@ -17,7 +17,7 @@ from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.bags import Rows
 from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
-from p2pftl.experiments.inference.prediction import check_dataset_range
+from p2pftl.experiments.inference.prediction import check_reads_files
 from p2pftl.experiments.inference.scoring import NonFiniteOutputError, restore_task, tabulate_model
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.experiments.runner.evaluation import list_subgroups
@@ -55,7 +55,8 @@ def evaluate_model(
         P2pftlError: E3xx if the data cannot be read or do not fit the model, E620 if the model
             cannot be scored
     """
-    caveats = [*model.card["caveats"], *check_dataset_range(model)]
+    check_reads_files(model)
+    caveats = [*model.card["caveats"]]
     with tempfile.TemporaryDirectory() as scratch:
         data = list_labelled_data(model, path, Path(scratch), tuple(subgroups))
         try:

@@ -35,7 +35,7 @@ from p2pftl.data.kernel_table import BUILT_IN_KERNELS, Kernel, find_kernel
 from p2pftl.data.previews import encode_image
 from p2pftl.data.stored_scan import COARSE_PIXEL_MM, StoredScan
 from p2pftl.experiments.inference.prediction import (
-    check_dataset_range,
+    check_reads_files,
     predict_cohort,
     prepare_input,
 )
@@ -137,7 +137,8 @@ def run_what_if(model: TrainedModel, path: Path, options: WhatIfOptions) -> What
             if the images cannot be rescanned as asked; E3xx if they cannot be read
     """
     _check_task(model)
-    notes = [*model.list_notes(), *check_dataset_range(model)]
+    check_reads_files(model)
+    notes = model.list_notes()
     outcomes = []
     examples = {}
     refusals = {}

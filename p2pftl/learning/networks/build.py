@@ -74,6 +74,27 @@ def build_model(
         return builder.build_custom(classes, choose, "data.size sets the image size")
 
 
+def build_untraced_model(
+    spec: ModelSpec, seed: int, compute: ComputeSettings, transfer: Transfer
+) -> FlatModule:
+    """Build a custom network without running it, for a task whose inputs are unknown.
+
+    See `build_model` for the initial values and the errors.
+    """
+    assert isinstance(spec, CustomModelSpec)
+    with torch.random.fork_rng(devices=[]), translate_user_code_errors(spec, "correct the error"):
+        torch.default_generator.manual_seed(derive_seed(seed, "init"))
+        module = build_custom_module(spec, None).float()
+        structure = trace_structure(module, None, spec.layers, lambda outputs: outputs)
+    layout = replace(structure.layout, channels_last=False)  # the user's code may call `view`
+    if spec.weights is not None:
+        load_module_weights(module, layout, spec, "")
+    is_partial = isinstance(transfer, PartialTransfer)
+    trained = transfer.plan(0, layout).phase.trained if is_partial else layout.names
+    structure = replace(structure, layout=layout, trained=trained)
+    return FlatModule(module, structure, resolve_compute(compute, spec.backbone))
+
+
 def describe_normalisation(network: FlatModule) -> dict[str, list[float]]:
     """Return `mean` and `std` per channel of a network's input; empty if it normalises itself."""
     parts = nn.ModuleList([network.preprocess or nn.Identity(), network.module]).modules()
@@ -145,11 +166,16 @@ class NetworkBuilder:
         assert isinstance(self.spec, CustomModelSpec)
         with translate_user_code_errors(self.spec, "correct the error"):
             module = build_custom_module(self.spec, outputs).float()
-        if self.spec.image_channels > 1:
-            advice += ", and data.colour: false gives one channel"
-        normalise = choose_normalisation(self.spec, module)
         noise = replace(self, example=torch.rand(self.example.shape, generator=torch.Generator()))
-        inputs = normalise(noise.example)
+        inputs = noise.example
+        normalise = None
+        if self.spec.item_shape is not None:
+            advice = "they are the items of the datasets, unchanged"
+        else:
+            normalise = choose_normalisation(self.spec, module)
+            inputs = normalise(inputs)
+            if self.spec.image_channels > 1:
+                advice += ", and data.colour: false gives one channel"
         with translate_user_code_errors(self.spec, describe_input(module, inputs, advice)):
             module.eval()
             with torch.no_grad():

@@ -35,8 +35,8 @@ CLASSES_ARGUMENTS = ("num_classes", "classes", "n_classes", "out_features", "out
 """Names of the argument that gets the number of classes if the scenario does not set it."""
 
 
-def build_custom_module(spec: CustomModelSpec, classes: int) -> nn.Module:
-    """Call the network constructor in `spec`, passing the number of classes if it accepts that.
+def build_custom_module(spec: CustomModelSpec, classes: int | None) -> nn.Module:
+    """Call the network constructor in `spec`, passing any number of classes if it accepts that.
 
     Raises:
         ScenarioError: E126, E139 or E140, see `_find_builder`; E140 if the arguments do not fit, or
@@ -50,7 +50,7 @@ def build_custom_module(spec: CustomModelSpec, classes: int) -> nn.Module:
     wanted = next((key for key in CLASSES_ARGUMENTS if key in parameters), None)
     if wanted is None and any(item.kind is item.VAR_KEYWORD for item in parameters.values()):
         wanted = CLASSES_ARGUMENTS[0]
-    if wanted is not None and not set(CLASSES_ARGUMENTS) & arguments.keys():
+    if classes and wanted and not set(CLASSES_ARGUMENTS) & arguments.keys():
         arguments[wanted] = classes
     # A saved model has all its weights, so the library must not download any.
     if spec.is_saved and spec.file is None and "pretrained" in {*parameters, *arguments}:
@@ -155,7 +155,7 @@ def describe_input(module: nn.Module, example: Tensor, advice: str) -> str:
     given = example.dim() - 2
     if dimensions and dimensions != given:
         advice = f"choose a {given}D network, because this one is {dimensions}D"
-    return f"the network gets images {list(example.shape)}; {advice}"
+    return f"the network gets inputs {list(example.shape)}; {advice}"
 
 
 @contextmanager

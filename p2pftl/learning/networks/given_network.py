@@ -47,11 +47,11 @@ def make_network_builder(model: Any, argument: str) -> tuple[Callable[[int], nn.
     return partial(_build_network, source), compute_fingerprint((source, network))
 
 
-def _build_network(model: Any, num_classes: int) -> nn.Module:
+def _build_network(model: Any, num_classes: int | None = None) -> nn.Module:
     network = model
     if not isinstance(model, nn.Module):
         key = _find_classes_argument(model)
-        network = model(**{key: num_classes} if key else {})
+        network = model(**{key: num_classes} if key and num_classes else {})
     if not isinstance(network, nn.Module):
         kind = type(network).__name__
         raise TypeError(f"the model factory returns a {kind}, not a torch.nn.Module")

@@ -124,12 +124,13 @@ def read_structure(
 
 
 def trace_structure(
-    module: nn.Module, example: Tensor, layers: Sequence[str], select: SelectOutputs
+    module: nn.Module, example: Tensor | None, layers: Sequence[str], select: SelectOutputs
 ) -> NetworkStructure:
     """Find the layer groups and layout of a module by tracing a forward and a backward pass.
 
     Args:
-        example: input with at least two samples, on the CPU
+        example: input with at least two samples, on the CPU. With None, the module is not run, and
+            is assumed to use its layers in the order in which it registers them.
         layers: names of the modules that the layer groups begin with, input first; the last is the
             head. Empty: at most `MAX_GROUPS` of about the same number of layers, and the head is
             the last layer that gets a gradient.
@@ -138,7 +139,7 @@ def trace_structure(
         ScenarioError: E118 if `layers` does not fit, or the network cannot be trained this way
         Exception: whatever a forward or a backward pass raises
     """
-    trace = _trace_module(module, example, select)
+    trace = _assume_trace(module) if example is None else _trace_module(module, example, select)
     kinds = _list_kinds(module, trace.changed, trace.fixed_modes, BATCH_NORMS)
     cuts = _cut_layers(module, trace, layers)
     positions = {name: trace.tensor_positions[name] for name in kinds}
@@ -257,6 +258,22 @@ class _Trace:
     changed: frozenset[str]
     reached: frozenset[str]
     fixed_modes: Mapping[str, bool]
+
+
+def _assume_trace(module: nn.Module) -> _Trace:
+    """Return the trace of a pass that uses all layers in order and changes all saved buffers."""
+    positions = {path: position for position, (path, _) in enumerate(module.named_modules())}
+    parameters = dict(module.named_parameters())
+    buffers = dict(module.named_buffers())
+    saved = module.state_dict().keys() & buffers.keys()
+    return _Trace(
+        positions,
+        {name: positions[name.rpartition(".")[0]] for name in (*parameters, *buffers)},
+        # An attention mask of -inf is a constant, and could not be averaged.
+        frozenset(name for name in saved if buffers[name].isfinite().all()),
+        frozenset(name for name, parameter in parameters.items() if parameter.requires_grad),
+        {},
+    )
 
 
 def _trace_module(module: nn.Module, example: Tensor, select: SelectOutputs) -> _Trace:

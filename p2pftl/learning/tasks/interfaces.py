@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 RowIndices = npt.NDArray[np.int64]
 AnswerKind = Literal["labels", "values", "boxes"]
 DataKind = Literal[
-    "labels", "targets", "domains", "boxes", "masks", "volume_labels", "volume_targets"
+    "labels", "targets", "domains", "boxes", "masks", "volume_labels", "volume_targets", "items"
 ]
 """The kinds of data that a task can learn from.
 
 labels: images with a class. targets: images with other values. domains: images with different
 classes at each twin. boxes: images with boxes. masks: volumes with masks. volume_labels and
-volume_targets: volumes with a class or with other values.
+volume_targets: volumes with a class or with other values. items: a user's datasets.
 """
 
 _FOR_CLASSIFIERS = "this setting requires classification"
@@ -198,6 +198,11 @@ class TaskPolicy(Component, ABC):
     def applies_extensions(self) -> bool:
         """Whether the task supports methods that add parameters to a model, such as SCAFFOLD."""
         return False
+
+    @property
+    def allows_training_function(self) -> bool:
+        """Whether the user's own loop, `training.function`, can replace the task's training."""
+        return "items" in self.data_kinds
 
     @property
     def needs_target_scale(self) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
@@ -18,6 +17,7 @@ from p2pftl.learning.interfaces import (
     RoundWorkload,
     Teacher,
 )
+from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining
 from p2pftl.learning.privacy.settings import GaussianMechanism
 from p2pftl.learning.training_loop import (
@@ -28,6 +28,7 @@ from p2pftl.learning.training_loop import (
     train_network,
 )
 from p2pftl.learning.transfer import TrainingPlan, Transfer
+from p2pftl.learning.user_loop import train_with_function
 
 
 @dataclass(frozen=True)
@@ -83,8 +84,15 @@ class Learner:
         training_config = self.training_config.at_round(round)
         key = (self.seed, self.name, round)
         cohort = self.cohort("train", data)
-        objective = self.make_oversampling_objective(cohort, training_config, key)
         plan = self.training_plan(round)
+        if training_config.function is not None:
+            assert isinstance(self.model, FlatModule)
+            return self.summarise_training(
+                train_with_function(
+                    self.model, vector, cohort, training_config, plan, key, optimizer_state
+                )
+            )
+        objective = self.make_oversampling_objective(cohort, training_config, key)
         result = train_network(
             self.model,
             vector,
@@ -150,16 +158,17 @@ class Learner:
         """
         return self.make_objective(cohort, training_config, key)
 
-    @abstractmethod
     def make_objective(
         self, cohort: Any, training_config: TrainingConfig, key: TrainingKey
     ) -> Objective:
-        """Return the batches and the loss of local training.
+        """Return the batches and the loss of p2pftl's training loop.
+
+        A learner that always trains with `training_config.function` does not define this method.
 
         Args:
             key: seed, twin and round
         """
-        ...
+        raise NotImplementedError
 
     def summarise_training(self, result: TrainingResult) -> LocalTrainingResult:
         """Convert the training loop's result to a `LocalTrainingResult`."""

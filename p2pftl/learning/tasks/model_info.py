@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -10,7 +11,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.plugins.policy_files import UserFunction
-from p2pftl.learning.config import ComputeSettings, ModelSpec, TrainingConfig
+from p2pftl.learning.config import ComputeSettings, CustomModelSpec, ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import (
     extend_layout,
     has_extra_parameters,
@@ -20,6 +21,14 @@ from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 
 if TYPE_CHECKING:
     from p2pftl.learning.networks.flat_module import FlatModule
+
+
+_USE_TRAINER = """pass this function as train=, or name it in training.function:
+
+def train(network, loader, round):
+    trainer = lightning.Trainer(max_epochs=1, logger=False, enable_checkpointing=False,
+                                enable_progress_bar=False, accelerator=round.device.type, devices=1)
+    trainer.fit(network, loader)"""
 
 
 @dataclass(frozen=True)
@@ -66,6 +75,8 @@ def inspect_network(
     from p2pftl.learning.torch_optimizers import check_optimizer
 
     check_optimizer(training_config)
+    if training_config.function is None:
+        _check_training_step(data)
     if isinstance(training_config.loss, UserFunction) or training_config.augment is not None:
         from p2pftl.learning.tasks.own_functions import check_custom_functions
 
@@ -93,6 +104,25 @@ def inspect_network(
     return NetworkInfo(
         layout, compute, normalisation, has_constants, resolve_device_name(compute.device)
     )
+
+
+def _check_training_step(data: DataShape) -> None:
+    """Raise E128 if a custom network has a `training_step`, which p2pftl's loop would ignore."""
+    import torch
+
+    from p2pftl.learning.networks.custom_model import build_custom_module
+
+    if not isinstance(data.model, CustomModelSpec):
+        return
+    module = torch.nn.Module()
+    # An error is explained when the task builds the network.
+    with torch.random.fork_rng(devices=[]), suppress(Exception):
+        module = build_custom_module(data.model, len(data.classes))
+    if any(hasattr(part, "training_step") for part in module.modules()):
+        problem = (
+            "the network has its own training_step, which p2pftl's training loop does not call"
+        )
+        raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="model", fix=_USE_TRAINER)
 
 
 def read_constants(task: TaskPolicy, data: DataShape, seed: int) -> dict[str, Vector]:

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from p2pftl.core.plugins.policy_files import UserFunction
 from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.datasets.cohort import DatasetCohort
 from p2pftl.learning.augmentation import ShiftsAndFlips, call_augmentation, rescan_at_random
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.feature_cache import AugmentedView, CachedFeatures
@@ -43,9 +44,9 @@ class NetworkObjective(Objective):
     def __post_init__(self) -> None:
         self.network = self.features.network
         self.max_gradient_norm = self.policy.max_gradient_norm
-        self._augments = bool(
-            self.training_config.shift or self.training_config.flip or self.training_config.augment
-        )
+        config = self.training_config
+        self._draws_items = isinstance(self.cohort, DatasetCohort) and self.cohort.is_random
+        self._augments = bool(config.shift or config.flip or config.augment or self._draws_items)
         self._takes_images = type(self.policy).make_batch is NetworkPolicy.make_batch
         self._layers = self.features.wrap_frozen_layers(0)
         self._view: AugmentedView | None = None
@@ -90,7 +91,7 @@ class NetworkObjective(Objective):
             targets = self.policy.get_targets(self.cohort, rows)
         else:
             generator = make_generator(seed, "augment", twin, round, step)
-            batch = self.policy.make_batch(self.cohort, rows, self.training_config, generator)
+            batch = self._read_batch(rows, generator)
             inputs = batch.inputs
             targets = batch.targets
             if chosen := self._choose_rescans(len(inputs), step):
@@ -109,6 +110,11 @@ class NetworkObjective(Objective):
                 else layers.get_or_compute_features(inputs)
             )
         return Batch(inputs, move_tensors(targets, self.network.device), layers.depth)
+
+    def _read_batch(self, rows: RowIndices, generator: np.random.Generator) -> Batch:
+        if self._draws_items:
+            return Batch(*self.cohort.draw_batch(rows, int(generator.integers(2**62))))
+        return self.policy.make_batch(self.cohort, rows, self.training_config, generator)
 
     def _choose_rescans(self, count: int, step: int) -> list[int]:
         """Choose the positions in a batch of `count` images that show a rescan instead."""

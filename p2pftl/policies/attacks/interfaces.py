@@ -90,6 +90,11 @@ class Attack(Component, ABC):
     rushes: ClassVar[bool] = False
     needs_classes: ClassVar[bool] = False
 
+    @property
+    def poisons_data(self) -> bool:
+        """Whether the attack changes the training data."""
+        return type(self).poison_data is not Attack.poison_data
+
     def poison_data(self, cohort: Any, classes: int, generator: np.random.Generator) -> Any:
         """Return the data that the attacker trains on.
 

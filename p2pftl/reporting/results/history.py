@@ -235,7 +235,7 @@ class RunHistory:
     def _add_loss(self, event: events.TrainingFinished) -> None:
         self._end_training(event)
         self.trainings.append(event)
-        if event.twin in self.last_state.attackers:
+        if event.twin in self.last_state.attackers or event.loss is None:
             return
         self.losses[event.twin].append(
             CurvePoint(event.t, self.last_state.round_number(event.round), event.loss)

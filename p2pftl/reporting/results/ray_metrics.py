@@ -54,7 +54,7 @@ class RayMetrics:
         self._run_state.apply_event(event)
         twin = {"twin": event.twin}
         match event:
-            case events.TrainingFinished():
+            case events.TrainingFinished() if event.loss is not None:
                 self._loss.set(event.loss, tags=twin)
             case events.Scored():
                 for metric in self._run_state.metrics:

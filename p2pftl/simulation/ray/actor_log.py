@@ -62,7 +62,7 @@ def _describe_event(event: events.Event) -> str:
         case events.Revived():
             return f"restarted after round {event.round}"
         case events.TrainingFinished() if event.steps:
-            loss = f", loss {event.loss:.4f}" if math.isfinite(event.loss) else ""
+            loss = f", loss {event.loss:.4f}" if event.loss and math.isfinite(event.loss) else ""
             return f"round {event.round + 1} trained on {event.samples} samples{loss}"
         case events.TrainingRejected() | events.UpdateWithheld():
             return f"round {event.round + 1} has no update: {event.reason}"

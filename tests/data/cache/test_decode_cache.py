@@ -240,7 +240,7 @@ def test_cache_command_lists_and_clears_entries_but_keeps_unrelated_files(
 ) -> None:
     other = Dicom(str(write_studies(tmp_path / "other", 2)), size=16, label="kernel")
     read_all(source), read_all(other)
-    (foreign := cache / "datasets" / "mine" / "a.txt").parent.mkdir(parents=True)
+    (foreign := cache / "features" / "mine" / "a.txt").parent.mkdir(parents=True)
     foreign.touch()
 
     def call(*arguments: str, code: int = 0) -> str:

@@ -1,9 +1,12 @@
-"""Test `p2pftl.run(data=...)` with PyTorch datasets, and `predict` on tensors."""
+"""Test `p2pftl.run(data=...)` with PyTorch datasets, and `predict` on their inputs."""
 
 from __future__ import annotations
 
-import csv
-import stat
+import itertools
+import random
+from collections import defaultdict
+from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,21 +15,62 @@ import pytest
 import torch
 from PIL import Image
 from safetensors.torch import load_file
-from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, TensorDataset
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, TensorDataset, default_collate
 from torchvision import transforms
 from torchvision.datasets import ImageFolder
 
 import p2pftl
-from p2pftl.core.errors import P2pftlError
-from p2pftl.core.utils.logs import show_notices
-from p2pftl.experiments.api.datasets import copy_datasets
+from p2pftl.core.plugins.given_objects import GivenObject
+from p2pftl.core.plugins.policy_files import UserFunction
+from p2pftl.data.datasets.source import UserDatasets
+from p2pftl.errors import P2pftlError
+from p2pftl.experiments.api.scenarios import resolve_scenario_arguments
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from tests.support.experiments.api import Net, draw, make_sites, train
+from tests.support.experiments.api import SMALL, Net, draw, make_sites
+from tests.support.experiments.api import train as train_with_report
 
 IMAGES, LABELS = draw(0)
-BYTES = (IMAGES[:, 0] * 255).round().byte().numpy()
 NORMALISE = transforms.Normalize([0.485, 0.456, 0.406], [0.229, 0.224, 0.225])
+RING = {"use": "ring", "twins": 3}
+GLOBAL_GENERATOR = np.random.default_rng()
+SEEN: list[Tensor] = []
+
+train = partial(train_with_report, report=False, force=True, out="run")
+
+
+class Recording(nn.Module):
+    """A linear classifier that records the inputs on which it is trained."""
+
+    def __init__(self, width: int = 256) -> None:
+        super().__init__()
+        self.body = nn.Linear(width, 3)
+        self.head = nn.Linear(3, 2)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.training and len(inputs) > 2:  # trial passes have two inputs
+            SEEN.append(inputs.detach().clone())
+        return self.head(self.body(inputs.flatten(1)))
+
+
+class Noisy:
+    """Rows whose first value is their index, and whose second is a random number."""
+
+    def __init__(self, draw_number: Any, count: int = 24) -> None:
+        self.draw_number = draw_number
+        self.count = count
+
+    def __len__(self) -> int:
+        return self.count
+
+    def __getitem__(self, index: int) -> tuple[Tensor, int]:
+        return torch.tensor([index, float(self.draw_number())]), index % 2
+
+
+@pytest.fixture(autouse=True)
+def forget_inputs() -> None:
+    SEEN.clear()
 
 
 def write_folder(root: Path, seed: int, classes: tuple[str, ...] = ("clear", "lesion")) -> Path:
@@ -36,138 +80,308 @@ def write_folder(root: Path, seed: int, classes: tuple[str, ...] = ("clear", "le
     return root
 
 
-def read_copy(data: dict[Any, Any]) -> tuple[list[dict[str, str]], np.ndarray]:
-    table = copy_datasets(data)[0]["manifest"]
-    rows = list(csv.DictReader(table.read_text().splitlines()))
-    return rows, np.stack([np.asarray(Image.open(table.parent / row["file"])) for row in rows])
+def list_places(scenario: Any = None, **arguments: Any) -> list[tuple[str, int, str, str]]:
+    """Return the dataset, index, twin and part of each item."""
+    with resolve_scenario_arguments(scenario, {"seed": 1, **arguments}, "local") as provided:
+        shards = build_federation(load_scenario(*provided)).shards
+    return [
+        (sample.file, sample.index, twin, part)
+        for twin, shard in shards.items()
+        for part in ("train", "validation", "own_test")
+        for sample in getattr(shard, part)
+    ]
 
 
-def test_run_api_preserves_image_folder_normalization_in_training_and_prediction(
-    tmp_path: Path, cache: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def list_findings(run: p2pftl.Run, code: str) -> list[Any]:
+    return [finding for finding in run.findings if finding.code == code]
+
+
+def test_image_folders_reach_the_network_unchanged_and_nothing_is_copied(tmp_path: Path) -> None:
     transform = transforms.Compose([transforms.ToTensor(), NORMALISE])
     north, south = (ImageFolder(write_folder(tmp_path / f"{k}", k), transform) for k in (0, 1))
-    batches, module = [], Net(channels=3)
-    module.register_forward_pre_hook(lambda _, inputs: batches.append(inputs[0].detach()))
+    module = Recording(768)
     run = train(model=module, data={"north": north, "St. Mary's": Subset(south, range(12))})
     images = torch.stack([image for image, _ in north])
-    seen = torch.cat([batch for batch in batches if len(batch) == 4])
     known = torch.cat([images, torch.stack([image for image, _ in south])])
-    assert len(seen) >= 8
-    assert (seen[:, None] - known).abs().amax((2, 3, 4)).amin(1).max() < 1e-5
+    assert len(SEEN) == 4
+    assert (torch.cat(SEEN)[:, None] == known).flatten(2).all(2).any(1).all()
     assert run.twins == ["St.-Mary-s", "north"]
-    assert "E306" in capsys.readouterr().out
-    assert stat.S_IMODE(cache.stat().st_mode) == 0o700
+    assert list_findings(run, "E306")
+    assert not [file for file in (tmp_path / "cache").rglob("*") if file.is_file()]
     assert not list(run.path.rglob("*.png"))
 
     twin = run.twin("north")
     module.load_state_dict(load_file(run.path / "models/north.safetensors"))
-    expected, table = module(images).detach(), twin.predict(images)
+    expected = module.eval()(images).detach()
+    table = twin.predict(images)
     assert list(table.columns) == ["image", "prediction", "p(clear)", "p(lesion)"]
     assert table["p(lesion)"].tolist() == pytest.approx(expected.softmax(1)[:, 1], abs=1e-5)
     assert torch.allclose(twin.model()(images), expected, atol=1e-5)
     assert twin.predict(images[3])["p(lesion)"][0] == pytest.approx(table["p(lesion)"][3], abs=1e-6)
-    for wrong in (IMAGES, images * 3, images[..., :8], images[None], images[:0]):
+    unnormalised = IMAGES.repeat(1, 3, 1, 1)
+    for wrong in (unnormalised, images * 3, images[..., :8], images[None], images[:0]):
         with pytest.raises(P2pftlError, match="E331"):
             twin.predict(wrong)
     with pytest.raises(P2pftlError, match="E620"):
         twin.predict(tmp_path / "0")
 
 
-def test_run_api_gives_each_twin_its_dataset_and_predicts_same_for_tensors_and_files(
-    tmp_path: Path,
-) -> None:
-    scenario = {"rounds": 1, "data": {"test": 0.34}, "topology": {"use": "line", "twins": 2}}
-    data = {"site1": TensorDataset(*draw(1, count=24)), "site10": make_sites()["south"]}
-    run = train(scenario=scenario, model="compact", data=data)
-    shards = build_federation(load_scenario(run.path / "scenario.yaml")).shards
-    counts = {name: len(shard.train) for name, shard in shards.items()}
-    assert counts == {"site1": 13, "site10": 6}
-    twin, files = run.twin("site1"), [tmp_path / f"{k}.png" for k in range(4)]
-    for file, pixels in zip(files, BYTES, strict=False):
-        Image.fromarray(pixels).save(file)
-    expected = twin.predict(files)["p(1)"].tolist()
-    for images in (IMAGES[:4], BYTES[:4], [Image.fromarray(pixels) for pixels in BYTES[:4]]):
-        assert twin.predict(images)["p(1)"].tolist() == pytest.approx(expected, abs=1e-6)
-    with pytest.raises(P2pftlError, match="E331"):
-        twin.predict(IMAGES * 2 - 1)
+def make_dictionaries(inputs: Tensor) -> list[dict[str, Any]]:
+    return [{"image": one, "label": k % 2, "note": "text"} for k, one in enumerate(inputs)]
+
+
+def collate_pictures(items: list[tuple[Image.Image, int]]) -> Any:
+    return default_collate([(np.array(picture), label) for picture, label in items])
 
 
 @pytest.mark.parametrize(
-    "dataset",
+    ("shape", "convert"),
     [
-        (BYTES, LABELS.numpy()[:, None]),
-        (BYTES.astype(np.int64), LABELS.tolist()),
-        (BYTES[..., None].repeat(3, 3), LABELS.float()),
-        (IMAGES.double() * 2 - 1, LABELS),
-        [(Image.fromarray(pixels), int(k)) for pixels, k in zip(BYTES, LABELS, strict=True)],
-        DataLoader(TensorDataset(IMAGES, LABELS), batch_size=5, shuffle=True),
+        ((1, 4, 6, 8), lambda inputs: (inputs.short().numpy(), LABELS.numpy()[:, None])),
+        ((30,), lambda inputs: (inputs.double(), LABELS.tolist())),
+        ((2, 5, 9), make_dictionaries),
+        ((5, 9), lambda inputs: DataLoader(TensorDataset(inputs, LABELS), 5, shuffle=True)),
+        (
+            (5, 9),
+            lambda inputs: p2pftl.Data(
+                [(Image.fromarray(one.numpy()), k % 2) for k, one in enumerate(inputs)],
+                collate_fn=collate_pictures,
+            ),
+        ),
     ],
+    ids=["volumes in HU", "rows", "dictionaries", "loader", "collate_fn"],
 )
-def test_arrays_tensors_pil_lists_and_dataloaders_yield_same_images(dataset: Any) -> None:
-    rows, pixels = read_copy({"north": dataset})
-    assert np.array_equal(pixels, BYTES)
-    assert [int(row["label"]) for row in rows] == LABELS.tolist()
-
-
-@show_notices()
-def test_dataset_patient_ids_are_scoped_per_site_and_pseudonymized(
-    capsys: pytest.CaptureFixture[str],
+def test_items_of_any_shape_and_form_are_trained_on_with_their_exact_values(
+    shape: tuple[int, ...], convert: Any
 ) -> None:
-    names = [f"Doe {k // 2}" for k in range(12)]
-    rows, _ = read_copy({"north": (*draw(0), names), "south": (*draw(1), names)})
-    assert [row["patient"] for row in rows] == [str(k // 2) for k in range(24)]
-    assert "warning E306 6 " in capsys.readouterr().out
+    inputs = torch.randint(-1000, 2000, (2, 12, *shape), generator=torch.Generator()).float()
+    data = {"a": convert(inputs[0]), "b": convert(inputs[1])}
+    run = train(model=Recording(inputs[0, 0].numel()), data=data)
+    known = {tuple(one.flatten().tolist()) for one in inputs.flatten(0, 1)}
+    seen = {tuple(one.flatten().tolist()) for one in torch.cat(SEEN)}
+    assert len(seen) >= 12
+    assert seen <= known
+    assert len(run.twin("a").predict(inputs[0])) == 12
 
 
-@show_notices()
-def test_dataset_copy_is_cached_and_warns_on_random_transforms_and_quantization(
-    tmp_path: Path, cache: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    flipped = ImageFolder(write_folder(tmp_path / "a", 0), transforms.RandomHorizontalFlip())
-    state = torch.get_rng_state()
-    assert copy_datasets({"north": flipped}) == copy_datasets({"north": flipped})
-    assert torch.equal(state, torch.get_rng_state())
-    assert len(list(cache.iterdir())) == 1
-    assert "warning E328" in capsys.readouterr().out
-    copy_datasets({"north": (IMAGES, LABELS)})
-    assert "E328" not in capsys.readouterr().out
-    copy_datasets({"north": (IMAGES**2, LABELS)})
-    assert "note E328" in capsys.readouterr().out
+def make_monai_draw() -> Any:
+    from monai.transforms import Compose, RandShiftIntensity
+
+    transform = Compose([RandShiftIntensity(1.0, prob=1.0)])
+    return lambda: transform(torch.zeros(1, 1, 1))
+
+
+@pytest.mark.parametrize(
+    "make_draw",
+    [
+        lambda: partial(torch.rand, ()),
+        lambda: lambda: np.random.rand(),
+        lambda: lambda: random.random(),
+        lambda: np.random.RandomState().rand,
+        lambda: lambda: GLOBAL_GENERATOR.random(),
+        lambda: partial(torch.rand, (), generator=torch.Generator()),
+        pytest.param(make_monai_draw, marks=pytest.mark.slow),
+    ],
+    ids=["torch", "numpy", "python", "attribute", "global variable", "torch generator", "MONAI"],
+)
+def test_random_transforms_are_drawn_in_every_epoch_and_follow_the_seed(make_draw: Any) -> None:
+    draws = []
+    for seed in (1, 1, 2):
+        SEEN.clear()
+        state = torch.get_rng_state(), np.random.get_state()[1].tolist(), random.getstate()
+        data = {"use": Noisy(make_draw()), "seed": 1}
+        training = {"batch": 4, "epochs": 2}
+        with torch.random.fork_rng(devices=[]):
+            model = Recording(2)
+        run = train(
+            model=model, data=data, topology={"twins": 2}, rounds=2, training=training, seed=seed
+        )
+        assert torch.equal(state[0], torch.get_rng_state())
+        assert state[1:] == (np.random.get_state()[1].tolist(), random.getstate())
+        draws.append(torch.cat(SEEN).tolist())
+    by_row = defaultdict(set)
+    for row, number in draws[0]:
+        by_row[row].add(number)
+    assert {len(numbers) for numbers in by_row.values()} == {4}
+    assert draws[0] == draws[1]
+    assert not {number for _, number in draws[0]} & {number for _, number in draws[2]}
+    assert len(list_findings(run, "E328")) == 2  # the validation and test items have them too
+
+
+def test_dataset_that_ignores_the_seed_gets_a_finding() -> None:
+    data = Noisy(lambda: np.random.default_rng().random())
+    run = train(model=Recording(2), data=data, topology={"twins": 2})
+    assert any("cannot be reproduced" in finding.text for finding in list_findings(run, "E328"))
+
+
+def test_one_dataset_is_split_by_class_and_keeps_patients_together() -> None:
+    inputs, labels = draw(0, count=120)
+    patients = [f"Doe {k % 2} {k // 6}" for k in range(120)]
+    data = {"use": p2pftl.Data((inputs, labels), patients=patients), "split": "dirichlet"}
+    run = train(model=Net, data=data, topology=RING)
+    rows = list_places(data=data, topology=RING)
+    places = defaultdict(set)
+    for _, index, twin, part in rows:
+        places[patients[index]].add((twin, part))
+    assert len(rows) == 120
+    assert {len(own) for own in places.values()} == {1}
+    assert not list_findings(run, "E306")
+    for file in run.path.rglob("*"):
+        assert file.is_dir() or b"Doe " not in file.read_bytes()
+
+
+def test_each_twin_gets_the_dataset_of_its_own_key() -> None:
+    scenario = {"rounds": 1, "data": {"test": 0.34}, "topology": {"use": "line", "twins": 2}}
+    data = {"site1": TensorDataset(*draw(1, count=24)), "site10": make_sites()["south"]}
+    trained = [
+        (twin, name) for name, _, twin, part in list_places(scenario, data=data) if part == "train"
+    ]
+    assert trained.count(("site1", "data['site1']")) == 13
+    assert trained.count(("site10", "data['site10']")) == 6
+    assert len(trained) == 19
+
+
+def test_repeated_items_stay_together_and_copies_at_another_site_are_a_warning() -> None:
+    oversampled = Subset(TensorDataset(*draw(0, count=30)), [*range(30)] * 2)
+    run = train(model=Net, data=oversampled, topology={"twins": 2})
+    rows = list_places(data=oversampled, topology={"twins": 2})
+    places = {(index % 30, twin, part) for _, index, twin, part in rows}
+    assert len(places) == 30
+    assert not list_findings(run, "E305")
+    (finding,) = list_findings(train(model=Net, data={"a": draw(0), "b": draw(0)}), "E305")
+    assert finding.level.name == "WARNING"
+
+
+def test_gossip_lda_computes_the_frozen_features_of_each_item_once() -> None:
+    class Counting(Recording):
+        def forward(self, inputs: Tensor) -> Tensor:
+            SEEN.append(inputs)
+            return self.head(self.body(inputs.flatten(1)))
+
+    inputs = torch.randn(120, 8, generator=torch.Generator()) - 1000
+    labels = torch.arange(120) % 2
+    inputs[labels == 1] += 6
+    counts = []
+    for rounds in (2, 4):
+        SEEN.clear()
+        run = train(
+            model=lambda: Counting(8),
+            data=(inputs, labels),
+            topology=RING,
+            method="gossip_lda",
+            rounds=rounds,
+            training={},
+            feature_cache={"disk": False},
+        )
+        counts.append(sum(map(len, SEEN)))
+    assert counts[0] == counts[1]
+    assert run.headline.value > 0.9
+
+
+def test_closed_form_head_is_refused_for_random_transforms() -> None:
+    data = Noisy(partial(torch.rand, ()), 60)
+    with pytest.raises(P2pftlError, match=r"E128 data: .*random transforms"):
+        train(model=Recording(2), data=data, topology=RING, method="gossip_lda")
+
+
+def test_resume_is_refused_if_one_item_has_changed() -> None:
+    inputs, labels = draw(0, count=60)
+    arguments = {"model": Net, "data": (inputs, labels)}
+    run = train(**arguments, topology={"twins": 2})
+    assert p2pftl.run(run.path, **arguments, rounds=2, report=False).summary["status"] == "done"
+    inputs[1, 0, 0, 0] += 0.5
+    with pytest.raises(P2pftlError, match="E503"):
+        p2pftl.run(run.path, **arguments, rounds=3, report=False)
+
+
+class Unreadable(list[Any]):
+    def __getitem__(self, index: Any) -> Any:
+        raise FileNotFoundError("Jane Doe.dcm")
 
 
 @pytest.mark.parametrize(
     ("south", "error"),
     [
-        ((IMAGES * 2000 - 1000, LABELS), "E331 data: .*window"),
-        ((IMAGES * 255, LABELS), r"E331 data\['north'\]"),
         ((IMAGES[..., :8], LABELS), r"E331 data\['south'\]\[0\]"),
         ((IMAGES / 0, LABELS), "E331"),
+        ((IMAGES * 2000 - 1000, LABELS), "E331 model"),
         ((IMAGES, LABELS + 0.5), "E333"),
         ((IMAGES, torch.eye(2)[LABELS]), "E333"),
         ((IMAGES, LABELS[:5]), "E333"),
         (TensorDataset(IMAGES), "E333"),
+        (p2pftl.Data((IMAGES, LABELS), labels=1 - LABELS), "E333"),
+        (p2pftl.Data((IMAGES, LABELS), labels=["a", "b"] * 6), "E333"),
+        (p2pftl.Data((IMAGES, LABELS), patients=range(5)), "E333"),
         ((IMAGES, LABELS, LABELS), "E306"),
-        ((draw(1)[0], 1 - LABELS), r"E305 data\['south'\]\[0\].*data\['north'\]\[0\]"),
         (DataLoader(TensorDataset(IMAGES, LABELS), sampler=SubsetRandomSampler([0, 1])), "E301"),
+        (p2pftl.Data((IMAGES, LABELS), collate_fn=list), "E301"),
+        ([(Image.new("L", (16, 16)), 0)], "E330.*collating"),
+        (Unreadable([0]), r"E330 data\['south'\]\[0\]: reading"),
         (iter([]), "E301"),
         ([], "E301"),
     ],
 )
-def test_run_api_rejects_invalid_dataset_and_leaves_no_cached_copy(
-    south: Any, error: str, cache: Path
-) -> None:
-    with pytest.raises(P2pftlError, match=error):
+def test_unusable_dataset_is_refused_by_its_name(south: Any, error: str) -> None:
+    with pytest.raises(P2pftlError, match=error) as raised:
         p2pftl.run(data={"north": draw(1), "south": south})
-    assert not list(cache.glob("*"))
+    assert "Doe" not in str(raised.value)
 
 
-def test_run_api_rejects_outlier_pixels_and_mismatched_classes(tmp_path: Path) -> None:
-    outlier = IMAGES.clone()
-    outlier[0, 0, 0, 0] = 100
-    with pytest.raises(P2pftlError, match="E331"):
-        p2pftl.run(data={"north": (outlier, LABELS)})
-    north = ImageFolder(write_folder(tmp_path / "a", 0))
-    south = ImageFolder(write_folder(tmp_path / "b", 1, ("lesion", "normal")))
+def test_sites_with_other_class_names_are_refused(tmp_path: Path) -> None:
+    north = ImageFolder(write_folder(tmp_path / "a", 0), transforms.ToTensor())
+    folder = write_folder(tmp_path / "b", 1, ("lesion", "normal"))
+    south = ImageFolder(folder, transforms.ToTensor())
     with pytest.raises(P2pftlError, match="E333"):
         p2pftl.run(data={"north": north, "south": Subset(south, range(8))})
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"privacy": {"epsilon": 3}},
+        {"training": {"rescan": 1}},
+        {"training": {"flip": True}},
+        {"twins": {"north": {"dose": 0.5}}},
+        {"attacks": [{"use": "label_flip", "twins": ["north"]}]},
+        {"model": {"use": Net, "mean": [0.5]}},
+        {"arrivals": {}},
+    ],
+    ids=str,
+)
+def test_settings_that_need_the_built_in_readers_are_refused(settings: dict[str, Any]) -> None:
+    with pytest.raises(P2pftlError, match=r"E128.*own readers"):
+        train(**{"model": Net, **settings})
+
+
+BUILDER = """
+import os, torch
+from torch.utils.data import TensorDataset, random_split
+
+def build():
+    whole = TensorDataset(torch.rand(40, 1, 16, 16), torch.arange(40) % 2)
+    return dict(zip("ab", random_split(whole, [20, 20])))
+"""
+
+
+def test_scenario_file_builds_the_same_datasets_each_time_and_needs_a_split_by_site(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "project.py").write_text(BUILDER)
+    (tmp_path / "s.yaml").write_text(
+        "topology: {use: complete, names: [a, b]}\ndata: {use: dataset, build: 'project:build'}\n"
+    )
+    with pytest.raises(P2pftlError, match=r"E303 data.split"):
+        p2pftl.run("s.yaml", **SMALL)
+    settings = SMALL | {"data": {"split": "site"}, "report": False}
+    first, second = (p2pftl.run("s.yaml", **settings, out=out) for out in "xy")
+    assert first.summary["digest"] == second.summary["digest"]
+
+
+def test_builder_that_returns_another_order_in_another_process_is_refused() -> None:
+    shifts = itertools.count(0, 2)
+    given = GivenObject("build", "", lambda: (IMAGES.roll(next(shifts), 0), LABELS))
+    source = UserDatasets(UserFunction(given, "build"))
+    samples = source.list_samples({}, 0).samples
+    assert len(source.read(samples)) == 12
+    with pytest.raises(P2pftlError, match="E306"):
+        deepcopy(source).read(samples)

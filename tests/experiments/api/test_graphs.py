@@ -63,7 +63,7 @@ def test_last_parallel_edge_counts_and_isolated_node_can_be_allowed() -> None:
 
 def test_datasets_name_numbered_nodes_and_must_match_named_ones() -> None:
     random = np.random.default_rng(0)
-    data = {site: (random.random((10, 32, 32)), np.arange(10) % 2) for site in "cab"}
+    data = {site: (random.random((10, 1, 32, 32)), np.arange(10) % 2) for site in "cab"}
     assert build(nx.star_graph(2), data=data).neighbours("c") == ("a", "b")
     assert build(nx.path_graph("abc"), data=data).neighbours("b") == ("a", "c")
     with pytest.raises(P2pftlError, match="E128"):

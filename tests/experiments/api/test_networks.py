@@ -56,7 +56,7 @@ def test_resume_requires_same_network_and_data() -> None:
     other_data = make_sites() | {"south": draw(9)}
     for wrong in ({"model": Net()}, {"model": changed}, {"model": module, "data": other_data}):
         with pytest.raises(P2pftlError, match="E503"):
-            p2pftl.run(run.path, rounds=3, **wrong)
+            p2pftl.run(run.path, rounds=3, **{"data": make_sites(), **wrong})
     continued = p2pftl.run(run.path, rounds=3, model=module, data=make_sites())
     assert continued.summary["digest"] == whole.summary["digest"]
 
@@ -73,12 +73,12 @@ def test_model_factory_backbone_is_not_mutated_and_must_match_on_resume() -> Non
     assert torch.equal(backbone[1].weight, start)
     nn.init.zeros_(backbone[1].weight)
     with pytest.raises(P2pftlError, match="E503"):
-        p2pftl.run(run.path, rounds=2, model=build)
+        p2pftl.run(run.path, rounds=2, model=build, data=make_sites(3))
 
 
 @pytest.mark.parametrize(
     "model",
-    [{"use": partial(Net, channels=3)}, partial(Net, channels=3), build_linear, lambda: Net(3)],
+    [{"use": partial(Net, channels=1)}, partial(Net, channels=1), build_linear, lambda: Net(3)],
 )
 def test_model_class_or_factory_trains_and_reloads_a_copied_file(
     model: Any, tmp_path: Path
@@ -97,7 +97,7 @@ def test_model_class_or_factory_trains_and_reloads_a_copied_file(
         ({"model": lambda width, depth: Net()}, "E140"),
         ({"model": Net(5)}, "E140"),
         ({"data": None}, "E613"),
-        ({"data": make_sites()["north"]}, "E613"),
+        ({"data": make_sites()["north"]}, "E128"),
     ],
 )
 def test_run_api_rejects_invalid_model_or_data_argument(

@@ -77,7 +77,7 @@ if sys.argv[1] == "start":
     p2pftl.run(data=data, seed=1, rounds=2, out="whole", **objects)
     p2pftl.run(data=data, seed=1, rounds=1, out="resumed", **objects)
 else:
-    p2pftl.run("resumed", rounds=2, executor="ray", **objects)
+    p2pftl.run("resumed", data=data, rounds=2, executor="ray", **objects)
 os.rename("hidden", helpers.__file__)
 """
 
@@ -156,17 +156,16 @@ def test_two_metrics_with_one_name_keep_their_own_values() -> None:
 @pytest.mark.slow
 def test_resume_names_the_missing_or_changed_object() -> None:
     run = train_with_loss(nn.CrossEntropyLoss(tensor([1.0, 2.0])), aggregator=Mean())
+    resume = partial(p2pftl.run, run.path, rounds=2, model=Net, data=make_sites())
     loss = {"loss": nn.CrossEntropyLoss(tensor([1.0, 2.0]))}
     with pytest.raises(P2pftlError, match=r"E139.*training\.loss.*pass it again"):
-        p2pftl.run(run.path, rounds=2, model=Net, aggregator=Mean())
+        resume(aggregator=Mean())
     with pytest.raises(P2pftlError, match=r"E139.*aggregator.*Mean"):
-        p2pftl.run(run.path, rounds=2, model=Net, training=loss)
+        resume(training=loss)
     changed = {"loss": nn.CrossEntropyLoss(tensor([1.0, 3.0]))}
     with pytest.raises(P2pftlError, match=r"E503.*training\.loss.*CrossEntropyLoss"):
-        p2pftl.run(run.path, rounds=2, model=Net, aggregator=Mean(), training=changed)
-    resumed = p2pftl.run(
-        run.path, rounds=2, model=Net, aggregator=Mean(), training=loss, report=False
-    )
+        resume(aggregator=Mean(), training=changed)
+    resumed = resume(aggregator=Mean(), training=loss, report=False)
     assert resumed.curves["round"].max() == 2
 
 

@@ -15,7 +15,7 @@ from p2pftl.errors import P2pftlError
 
 def make_images(count: int, first_patient: int) -> tuple[Any, ...]:
     pixels = np.random.default_rng([count, first_patient]).integers(0, 256, (count, 16, 16))
-    return pixels, np.arange(count) % 2, first_patient + np.arange(count)
+    return pixels / 255, np.arange(count) % 2, first_patient + np.arange(count)
 
 
 def run_with(test: object, out: Path) -> p2pftl.Run:
@@ -48,10 +48,16 @@ def test_user_supplied_test_set_replaces_random_test_split(
         ({"north": make_images(6, 300)}, "E303"),
         ({"north": make_images(6, 100), "south": make_images(6, 400)}, "E306"),
         (make_images(6, 100), "E306"),
-        ((*make_images(20, 100)[:2], np.arange(20)), "E305"),
     ],
-    ids=["fraction", "missing site", "training patients", "common patients", "training images"],
+    ids=["fraction", "missing site", "training patients", "common patients"],
 )
 def test_incomplete_or_leaking_test_set_is_refused(tmp_path: Path, test: object, code: str) -> None:
     with pytest.raises(P2pftlError, match=code):
         run_with(test, tmp_path / "run")
+
+
+def test_test_set_that_repeats_training_images_is_a_warning_beside_the_result(
+    tmp_path: Path,
+) -> None:
+    run = run_with((*make_images(20, 100)[:2], np.arange(20)), tmp_path / "run")
+    assert ("E305", "WARNING") in {(one.code, one.level.name) for one in run.findings}

@@ -47,7 +47,7 @@ class Classification(NetworkTask):
     key_slices: Annotated[float, Interval(gt=0, le=1)] = field(default=KEY_SHARE, kw_only=True)
     initial_settings: ClassVar[tuple[str, ...] | None] = ()
     metrics: ClassVar[MetricSet] = CLASSIFICATION_METRICS
-    data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels", "volume_labels")
+    data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels", "volume_labels", "items")
     has_class_logits: ClassVar[bool] = True
     is_classifier: ClassVar[bool] = True
     checks_inputs: ClassVar[bool] = True

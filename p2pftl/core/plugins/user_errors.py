@@ -1,0 +1,43 @@
+"""Report an exception from a user's function as one error, with the user's file and line."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, ScenarioError, describe_os_error, explain_out_of_memory
+from p2pftl.core.plugins.fingerprints import is_library
+from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH
+from p2pftl.core.utils.optional import suggest_install
+
+
+@contextmanager
+def explain_user_errors(where: str) -> Iterator[None]:
+    """Convert any exception in the `with` block to the error E140, which names the key `where`."""
+    try:
+        yield
+    except P2pftlError:
+        raise
+    except (Exception, SystemExit) as error:
+        if out_of_memory := explain_out_of_memory(error):
+            raise out_of_memory from error
+        # The name of a missing file may identify a patient.
+        text = describe_os_error(error) if isinstance(error, OSError) else str(error)
+        problem = f"{type(error).__name__}{_find_line(error)}: {' '.join(text.split())}"
+        raise ScenarioError(
+            codes.USER_CODE_FAILED,
+            problem[:MAX_ERROR_LENGTH].removesuffix(": "),
+            where=where,
+            fix=suggest_install(error) or "correct the function",
+        ) from error
+
+
+def _find_line(error: BaseException) -> str:
+    """Return " at FILE:LINE" of the innermost line in the user's code, or ""."""
+    for frame, line in reversed([*traceback.walk_tb(error.__traceback__)]):
+        if not is_library(frame.f_globals.get("__name__")):
+            return f" at {Path(frame.f_code.co_filename).name}:{line}"
+    return ""

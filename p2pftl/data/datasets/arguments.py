@@ -1,0 +1,29 @@
+"""A dataset together with the facts that its items do not state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Data:
+    """A map-style dataset with its labels, patients or `collate_fn`.
+
+    It is accepted wherever a dataset is.
+
+    Attributes:
+        dataset: a map-style `Dataset`, a `DataLoader` of one, or a tuple of arrays with one row
+            for each item
+        labels: class index of each item, [N]. They stratify the held-out sets, and splits such as
+            `dirichlet` need them. A classifier takes them from the items.
+        patients: patient ID of each item, [N]. A split keeps the items of a patient together.
+        collate_fn: joins a list of items into a batch, as in `DataLoader`. None uses that of the
+            given `DataLoader`, or else PyTorch's default.
+    """
+
+    dataset: Any
+    labels: Any = None
+    patients: Any = None
+    collate_fn: Callable[[list[Any]], Any] | None = None

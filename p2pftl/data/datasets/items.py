@@ -1,0 +1,108 @@
+"""Interpret and hash the items of a user's dataset."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from xxhash import xxh3_128
+
+MAX_CLASSES = 1000
+MIN_COPY_VALUES = 256  # smaller inputs, such as rows of a table, can be equal by chance
+
+
+class ItemFacts(NamedTuple):
+    """Facts about one item. All but `digest` are empty unless the item is an input with a target.
+
+    Attributes:
+        digest: hash of the whole item
+        copy_key: hash of the input and the target, which copies of the item share
+        label: the target if it is a class index, else None
+        patient: the third value of the item, or its entry "patient"
+        shape: shape of the input
+        low, high: smallest and largest value of the input
+    """
+
+    digest: bytes
+    copy_key: bytes = b""
+    label: int | None = None
+    patient: str = ""
+    shape: tuple[int, ...] = ()
+    low: float = 0.0
+    high: float = 0.0
+
+
+def split_batch(batch: object) -> tuple[Tensor, Tensor] | None:
+    """Return the float32 inputs [B, ...] and the targets [B, ...] of a collated batch.
+
+    They are the first two values of a tuple, or the entries "image" and "label" of a dictionary, as
+    in MONAI. The result is None for any other batch.
+    """
+    match batch:
+        case [Tensor() as inputs, Tensor() as targets, *_]:
+            pass
+        case {"image": Tensor() as inputs, "label": Tensor() as targets}:
+            pass
+        case _:
+            return None
+    return inputs.as_subclass(Tensor).detach().float(), targets.as_subclass(Tensor)
+
+
+def inspect_item(item: object, batch: object) -> ItemFacts:
+    """Return the facts about an item, given the batch that holds only this item."""
+    pair = split_batch(batch)
+    if pair is None or not pair[0].numel():
+        return ItemFacts(hash_content(batch))
+    inputs, targets = pair
+    is_class = targets.numel() == 1 and targets.item() in range(MAX_CLASSES)
+    return ItemFacts(
+        hash_content(batch),
+        hash_content(pair) if inputs.numel() >= MIN_COPY_VALUES else b"",
+        int(targets) if is_class else None,
+        _find_patient(item),
+        tuple(inputs.shape[1:]),
+        *map(float, inputs.aminmax()),
+    )
+
+
+def _find_patient(item: object) -> str:
+    match item:
+        case [_, _, patient] | {"patient": patient}:
+            is_single = math.prod(getattr(patient, "shape", ())) == 1
+            if is_single and not isinstance(patient, Mapping | list | tuple):
+                return format_id(patient)
+    return ""
+
+
+def format_id(value: Any) -> str:
+    """Convert a number, text or one-element array to text. None and NaN become ""."""
+    plain = value.item() if hasattr(value, "item") else value
+    return "" if plain is None or plain != plain else str(plain)
+
+
+def hash_content(value: object) -> bytes:
+    """Return a hash of the tensors, arrays, numbers and texts in a nested value."""
+    digest = xxh3_128()
+    for part in _list_bytes(value):
+        digest.update(part)
+    return digest.digest()
+
+
+def _list_bytes(value: object) -> Iterator[Any]:
+    if isinstance(value, Tensor):
+        plain = value.as_subclass(Tensor).detach().to_dense().cpu()
+        yield repr(plain.shape).encode()
+        yield plain.reshape(-1).contiguous().view(torch.uint8).numpy()
+    elif isinstance(value, np.ndarray | np.generic) and value.dtype != object:
+        yield value.tobytes()
+    elif isinstance(value, str | bytes | int | float):
+        yield repr(value).encode(errors="replace")
+    elif isinstance(value, Mapping):
+        yield from _list_bytes([value[key] for key in sorted(value, key=str)])
+    elif isinstance(value, tuple | list):
+        for part in value:
+            yield from _list_bytes(part)

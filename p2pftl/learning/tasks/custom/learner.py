@@ -1,0 +1,70 @@
+"""The learner that scores a twin's network with the user's function `evaluate`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import Vector
+from p2pftl.core.plugins.policy_files import UserFunction
+from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.result_cache import ResultCache
+from p2pftl.learning.tasks.learner import Learner
+from p2pftl.learning.user_loop import evaluate_with_function
+
+
+@dataclass(frozen=True)
+class CustomLearner(Learner):
+    """Trains with `training_config.function`, and scores with `evaluate`.
+
+    Attributes:
+        monitored: names of the numbers that `evaluate` returns
+        results: the test results that twins with identical models share
+    """
+
+    model: FlatModule
+    evaluate: UserFunction
+    monitored: tuple[str, ...]
+    results: ResultCache
+
+    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
+        """Return the numbers of `evaluate`; empty if the split has no data.
+
+        Raises:
+            ScenarioError: E140 if the function fails, or returns other than the monitored numbers
+        """
+        cohort = self.cohort(split, data)
+        if not len(cohort):
+            return {}
+        # A mean over batches depends on their size, which twins can choose differently.
+        kind = "scores", self.training_config.batch
+        return self.results.test_once(kind, vector, cohort, partial(self._score, vector, cohort))
+
+    def _score(self, vector: Vector, cohort: Cohort) -> dict[str, float | None]:
+        function = self.evaluate.import_function()
+        batch = self.training_config.batch
+        scores = evaluate_with_function(function, self.model, vector, cohort, batch)
+        fix = "return a dictionary with one number for each name in monitor, such as {'dice': 0.8}"
+        if not isinstance(scores, Mapping):
+            problem = f"the function returns a {type(scores).__name__}"
+        elif scores.keys() != {*self.monitored}:
+            found = join_names(map(str, scores)) or "nothing"
+            problem = f"the function returns {found}, but monitor has {join_names(self.monitored)}"
+            fix = "list each returned number in monitor, with max or min"
+        else:
+            try:
+                return {key: _convert_to_number(scores[key]) for key in self.monitored}
+            except (TypeError, ValueError, RuntimeError):
+                problem = "the function returns a value that is not a single number"
+        raise ScenarioError(codes.USER_CODE_FAILED, problem, where="task.evaluate", fix=fix)
+
+
+def _convert_to_number(value: Any) -> float | None:
+    return None if value is None else float(value.item() if hasattr(value, "item") else value)

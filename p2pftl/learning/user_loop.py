@@ -1,0 +1,271 @@
+"""Call the user's own functions for training and evaluation.
+
+Each call gets a new copy of the network with the twin's parameters, and seeded random numbers. The
+twins of a process therefore cannot affect each other, whatever the function does to the network.
+The only values that last from one round to the next are the parameters, and the state that the
+function passes to `TrainingRound.keep`. Both are in a twin's checkpoint, so a run gives the same
+result in one process, on Ray, and after a crash or a resume.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, Dataset
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import Vector
+from p2pftl.core.plugins.user_errors import explain_user_errors
+from p2pftl.core.utils.progress import track_items
+from p2pftl.core.utils.rng import derive_seed
+from p2pftl.data.cohort import Cohort
+from p2pftl.data.datasets.cohort import DatasetCohort
+from p2pftl.data.datasets.generators import GLOBAL_GENERATORS, use_seed
+from p2pftl.learning.batching import iterate_batches, samples_seen
+from p2pftl.learning.config import TrainingConfig
+from p2pftl.learning.interfaces import OptimizerState, TrainingDiverged
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.training_loop import TrainingKey, TrainingResult, use_isolated_random_state
+from p2pftl.learning.transfer import TrainingPlan
+
+_TRAIN = "training.function"
+_TENSOR = "torch.Tensor"  # the only key of a mapping that stands for a tensor in a checkpoint
+
+
+@dataclass
+class TrainingRound:
+    """The third argument of a user's `train(network, loader, round)`.
+
+    Attributes:
+        number: the round, counted from 1
+        total: number of rounds of the run
+        twin: name of the twin that trains
+        device: the device that the network is on. The batches are on the CPU.
+    """
+
+    number: int
+    total: int
+    twin: str
+    device: torch.device
+    _lr: float
+    _saved: Sequence[Any]
+    _kept: Sequence[Any] | None = field(default=None, init=False)
+    _is_lr_read: bool = field(default=False, init=False)
+
+    @property
+    def lr(self) -> float:
+        """The twin's `training.lr`."""
+        self._is_lr_read = True
+        return self._lr
+
+    def keep(self, *objects: Any) -> None:
+        """Restore objects from this twin's previous round, and save them when `train` returns.
+
+        Create all objects first, and pass them in one call, in the same order in every round.
+
+        Args:
+            objects: objects with `state_dict` and `load_state_dict`, such as an optimizer and its
+                scheduler, or dictionaries of tensors, arrays, numbers and texts
+
+        Raises:
+            ScenarioError: E140 for a second call, or for another number of objects than before
+        """
+        # A scheduler that is created after its optimizer was restored would reset the rate.
+        if self._kept is not None or len(self._saved) not in (0, len(objects)):
+            problem = "round.keep must be called once in each round, with the same objects"
+            fix = "create all objects first, and then call round.keep(optimizer, scheduler)"
+            raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
+        self._kept = objects
+        for kept, saved in zip(objects, self._saved, strict=False):
+            restore = kept.update if isinstance(kept, dict) else kept.load_state_dict
+            restore(_convert_to_tensors(saved))
+
+    def _finish(self) -> OptimizerState:
+        """Return the state for the next round, after checking that no setting was ignored."""
+        if self._lr != TrainingConfig.lr and not self._is_lr_read:
+            problem = f"the function does not read round.lr, so the rate {self._lr:g} has no effect"
+            fix = "pass round.lr to the optimizer, or leave training.lr out"
+            raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
+        if self._kept is None:
+            return {"kept": self._saved}
+        states = [one if isinstance(one, dict) else one.state_dict() for one in self._kept]
+        return {"kept": _convert_to_arrays(states)}
+
+
+def train_with_function(
+    model: FlatModule,
+    start: Vector,
+    cohort: Cohort,
+    training_config: TrainingConfig,
+    plan: TrainingPlan,
+    key: TrainingKey,
+    state: OptimizerState | None,
+) -> TrainingResult:
+    """Train for one round with `training_config.function`, from the parameters `start`.
+
+    Parameters that `plan` does not train are returned unchanged.
+
+    Args:
+        state: the `optimizer_state` of the previous result, or None in the first round
+
+    Raises:
+        ScenarioError: E140 if the function fails
+        TrainingDiverged: E340 if the loss or the parameters are not finite
+    """
+    assert training_config.function is not None
+    seed, twin, number = key
+    trained = plan.phase.trained
+    saved = state["kept"] if state else []
+    round = TrainingRound(
+        number + 1, training_config.rounds, twin, model.device, training_config.lr, saved
+    )
+    batches = [rows for _, rows in iterate_batches(len(cohort), training_config, plan.phase)]
+    loader = _make_loader(model, cohort, batch_sampler=_ShuffledBatches(len(cohort), batches))
+    with _isolate(model, cohort, derive_seed(seed, "train", twin, number), _TRAIN):
+        network = _copy_network(model, start, trained)
+        loss = _read_loss(training_config.function.import_function()(network, loader, round))
+        state = round._finish()
+        tensors = dict(network.named_parameters()) | dict(network.named_buffers())
+        changed = {name: tensors[name].float().numpy(force=True) for name in trained}
+        vector = model.layout.flatten(model.layout.unflatten(start) | changed)
+    if not (math.isfinite(loss or 0.0) and np.isfinite(vector).all()):
+        problem = f"{twin}, round {number}: training diverged (loss or weights are not finite)"
+        raise TrainingDiverged(codes.TRAINING_DIVERGED, problem, fix="lower the learning rate")
+    samples = samples_seen(training_config, plan, len(cohort))
+    return TrainingResult(vector, loss, samples, len(batches), trained, state)
+
+
+def evaluate_with_function(
+    function: Callable[[nn.Module, DataLoader[Any]], object],
+    model: FlatModule,
+    vector: Vector,
+    cohort: Cohort,
+    batch: int,
+) -> object:
+    """Return the result of `function(network, loader)` for the parameters `vector`.
+
+    The network is in evaluation mode, gradients are off, and the loader keeps the items' order.
+
+    Raises:
+        ScenarioError: E140 if the function fails
+    """
+    with _isolate(model, cohort, 0, "task.evaluate"), torch.no_grad():
+        network = _copy_network(model, vector, ())
+        return function(network, _make_loader(model, cohort, batch_size=batch))
+
+
+@contextmanager
+def _isolate(model: FlatModule, cohort: Cohort, seed: int, where: str) -> Iterator[None]:
+    """Seed all generators for a call of the user's function, and explain its exceptions."""
+    generators = cohort.generators if isinstance(cohort, DatasetCohort) else GLOBAL_GENERATORS
+    with (
+        explain_user_errors(where),
+        use_isolated_random_state(model.device, seed),
+        use_seed(seed, generators),
+    ):
+        yield
+
+
+def _copy_network(model: FlatModule, vector: Vector, trained: Sequence[str]) -> nn.Module:
+    """Return a copy of the module in which only the tensors `trained` can change."""
+    model.load(vector)
+    model.set_trainable(trained)
+    network = copy.deepcopy(model.module)
+    model.freeze()
+    # After `network.train()`, a frozen BatchNorm would use the statistics of each batch.
+    for path, layer in network.named_modules():
+        has_statistics = getattr(layer, "running_mean", None) is not None
+        if trained and has_statistics and f"{path}.running_mean" not in trained:
+            layer.register_forward_pre_hook(_use_running_statistics)
+    return network
+
+
+def _use_running_statistics(layer: nn.Module, inputs: object) -> None:
+    layer.eval()
+
+
+def _read_loss(result: Any) -> float | None:
+    if result is None:
+        return None
+    if isinstance(result, float | int | np.floating | Tensor):
+        return float(torch.as_tensor(result, dtype=torch.float64).detach())
+    problem = f"the function returns a {type(result).__name__}"
+    fix = "change the given network in place, and return the mean loss or nothing"
+    raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
+
+
+@dataclass(frozen=True)
+class _ShuffledBatches:
+    """A batch sampler for the epochs or steps of one round, which shuffles before each epoch."""
+
+    count: int
+    batches: Sequence[slice]
+
+    def __len__(self) -> int:
+        return len(self.batches)
+
+    def __iter__(self) -> Iterator[list[int]]:
+        for rows in track_items("training steps", self.batches):
+            if rows.start == 0:
+                order = torch.randperm(self.count).tolist()
+            yield order[rows]
+
+
+@dataclass(frozen=True)
+class _ReadImages(Dataset[tuple[Tensor, Tensor]]):
+    """Images from p2pftl's own readers, as items of a network input and its label or targets."""
+
+    cohort: Cohort
+    model: FlatModule
+
+    def __len__(self) -> int:
+        return len(self.cohort)
+
+    def __getitem__(self, row: int) -> tuple[Tensor, Tensor]:
+        inputs = self.model.prepare_input(torch.from_numpy(self.cohort.images([row])))
+        targets = self.cohort.targets if self.cohort.target_names else self.cohort.labels
+        target = torch.as_tensor(targets[row])
+        return inputs[0].cpu(), target.float() if target.is_floating_point() else target
+
+
+def _make_loader(model: FlatModule, cohort: Cohort, **options: Any) -> DataLoader[Any]:
+    if isinstance(cohort, DatasetCohort):
+        return DataLoader(cohort.dataset, collate_fn=cohort.collate_fn, **options)
+    return DataLoader(_ReadImages(cohort, model), **options)
+
+
+def _convert_to_arrays(state: object) -> Any:
+    """Copy a nested state to the plain values and arrays that a checkpoint can hold."""
+    if isinstance(state, Tensor):
+        return {_TENSOR: state.numpy(force=True).copy()}
+    if isinstance(state, Mapping):
+        return {key: _convert_to_arrays(part) for key, part in state.items()}
+    if isinstance(state, list | tuple):
+        parts = [*map(_convert_to_arrays, state)]
+        return parts if isinstance(state, list) else tuple(parts)
+    is_array = isinstance(state, np.ndarray | np.generic) and state.dtype != object
+    if is_array or isinstance(state, str | bytes | int | float | None):
+        return copy.copy(state)
+    problem = f"round.keep cannot save a {type(state).__name__}, since checkpoints hold no pickle"
+    fix = "keep only tensors, arrays, numbers and texts, or objects whose state_dict holds them"
+    raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
+
+
+def _convert_to_tensors(state: Any) -> Any:
+    """Return a copy of the state that `_convert_to_arrays` has converted."""
+    if isinstance(state, dict):
+        if state.keys() == {_TENSOR}:
+            return torch.tensor(state[_TENSOR])
+        return {key: _convert_to_tensors(part) for key, part in state.items()}
+    if isinstance(state, list | tuple):
+        return type(state)(map(_convert_to_tensors, state))
+    return copy.copy(state)
