@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import copy
 import math
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -179,7 +180,10 @@ def _copy_network(model: FlatModule, vector: Vector, trained: Sequence[str]) -> 
     """Return a copy of the module in which only the tensors `trained` can change."""
     model.load(vector)
     model.set_trainable(trained)
-    network = copy.deepcopy(model.module)
+    # Each module has a dozen empty tables of hooks, which would take most of the time to copy.
+    members = [member for layer in model.module.modules() for member in vars(layer).values()]
+    empty = [one for one in members if type(one) in (OrderedDict, dict, set) and not one]
+    network = copy.deepcopy(model.module, {id(one): type(one)() for one in empty})
     model.freeze()
     # After `network.train()`, a frozen BatchNorm would use the statistics of each batch.
     for path, layer in network.named_modules():
