@@ -135,6 +135,7 @@ def train_with_function(
         network = _copy_network(model, start, trained)
         loss = _read_loss(training_config.function.import_function()(network, loader, round))
         state = round._finish()
+        _check_constants(model, network)
         tensors = dict(network.named_parameters()) | dict(network.named_buffers())
         changed = {name: tensors[name].float().numpy(force=True) for name in trained}
         vector = model.layout.flatten(model.layout.unflatten(start) | changed)
@@ -195,6 +196,16 @@ def _copy_network(model: FlatModule, vector: Vector, trained: Sequence[str]) -> 
 
 def _use_running_statistics(layer: nn.Module, inputs: object) -> None:
     layer.eval()
+
+
+def _check_constants(model: FlatModule, network: nn.Module) -> None:
+    """Raise E140 if training has changed a tensor that a twin does not store, such as an EMA."""
+    state = network.state_dict()
+    for name, constant in model.list_constants().items():
+        if not torch.equal(state[name].to(constant), constant):
+            problem = f"the function changes {name}, which is frozen, so the change would be lost"
+            fix = "build it with requires_grad=True, and use a transfer policy that trains it"
+            raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
 
 
 def _read_loss(result: Any) -> float | None:

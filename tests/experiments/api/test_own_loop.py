@@ -243,6 +243,10 @@ def fail(*arguments: object) -> None:
     raise FileNotFoundError(2, "No such file", "Jane Doe.dcm")
 
 
+def change_body(network: TwoInputs, loader: Any, round: TrainingRound) -> None:
+    network.body[0].weight.data += 1
+
+
 def keep_twice(network: nn.Module, loader: Any, round: TrainingRound) -> None:
     for one in make_optimizer(network):
         round.keep(one)
@@ -261,6 +265,7 @@ def keep_twice(network: nn.Module, loader: Any, round: TrainingRound) -> None:
         ({"train": lambda network, loader, round: network}, "E140.*returns a TwoInputs"),
         ({"train": keep_twice}, "E140.*once in each round"),
         ({"train": lambda network, loader, round: round.keep({"a": fail})}, "E140.*no pickle"),
+        ({"train": change_body, "transfer": "head"}, "E140.*body.0.weight, which is frozen"),
         ({"training": {"lr": 0.3}}, "E140.*round.lr"),
         ({"evaluate": lambda *_: 0.5}, "E140.*returns a float"),
         ({"evaluate": lambda *_: {"mae": 1, "loss": 2}}, "E140.*mae and loss"),
