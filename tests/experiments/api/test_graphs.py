@@ -25,7 +25,7 @@ def build(topology: Any, **settings: Any) -> Topology:
     base = {"rounds": 1, "data": {"use": "synthetic_ct"}, "aggregator": "push_sum"}
     with resolve_scenario_arguments(base, {"topology": topology, **settings}, "local") as given:
         saved = parse_yaml(dump_scenario(load_scenario(*given)), "saved")
-    return load_scenario(Path("saved"), document=saved).topology.build(0)
+        return load_scenario(Path("saved"), document=saved).topology.build(0)
 
 
 @pytest.mark.parametrize(
