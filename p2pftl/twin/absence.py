@@ -35,7 +35,8 @@ table `ROLES` below has all causes, and only `AbsenceRule` applies them, by thes
 5. **The cloud can be behind too**, if the twins also gossip in synchronous rounds. It then averages
    the uploads of the median round, and late ones. A twin in a later round gets no model, and goes
    on with its neighbours. One in an earlier round skips no further than the model that it gets. A
-   robust cloud always answers, because the twins' newer models may hold an attacker's.
+   robust cloud takes the uploads of all rounds that are new to it. Unless the gossip is robust too,
+   it is never behind, because the twins' newer models may hold an attacker's.
 
 For example, A, B and C have finished ten rounds when D joins. D uploads a model with one round of
 training. The cloud averages only A, B and C, and sends the result to all four.

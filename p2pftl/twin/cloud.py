@@ -106,8 +106,10 @@ class Cloud:
         self.model: Vector = np.full(layout.size, np.nan, np.float32)
         self.merged_round = -1
         self.attendance = CloudAttendance()
-        # Class statistics are never outdated, and gossip must not replace a robust rule.
-        has_last_word = MEMBER_COUNT in layout.names or coordinator.robust_rule is not None
+        # Class statistics are never outdated, and only robust gossip may replace a robust rule.
+        self._is_robust = coordinator.robust_rule is not None
+        tolerated = settings.aggregator.count_tolerated_attackers(len(settings.everyone) - 1)
+        has_last_word = MEMBER_COUNT in layout.names or (self._is_robust and not tolerated)
         self._can_be_behind = can_outrun_cloud(settings) and not has_last_word
         self.lasting_ranges = find_lasting_ranges(settings, layout)
         self.lasting_values: dict[str, Vector] = {}
@@ -320,7 +322,8 @@ class Cloud:
         if len(rounds) < 2:  # a single twin may be ahead only because it has trained alone
             return [*current]
         usual = median_low(rounds.values())
-        return [name for name, round in rounds.items() if round == usual]
+        # A robust rule needs all the honest uploads that it can get to outvote the attackers.
+        return [name for name, round in rounds.items() if round == usual or self._is_robust]
 
     def _find_late_majority(self, offers: Sequence[MessageHeader]) -> set[str]:
         """Return the twins that are slow or have trained beyond the cloud's model, if most are."""
@@ -386,6 +389,8 @@ class Cloud:
         self.memory = reply.memory
         if reply.models:
             self.send_models(t, reply.models, declined=uploads.keys() - reply.models.keys())
+        elif self._can_be_behind:  # twins that waited in vain would fall behind their neighbours
+            self.send_models(t, {})
         self.finish_round(t)
         self.completed += 1
 

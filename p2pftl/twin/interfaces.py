@@ -138,6 +138,10 @@ class Aggregator(Component, ABC):
         """
         return self.merge(own, updates)
 
+    def count_tolerated_attackers(self, neighbours: int) -> int:
+        """Return how many attackers the rule is known to tolerate among `neighbours` peers."""
+        return 0
+
     def discount_attackers(self, refused: int) -> Aggregator:
         """Return the policy to use after the update filter has rejected `refused` updates.
 

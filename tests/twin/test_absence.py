@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 from p2pftl.core import events
 from p2pftl.core.params import Vector
 from p2pftl.learning.interfaces import LocalTrainingResult
-from p2pftl.policies.aggregators import PushSum
+from p2pftl.policies.aggregators import PushSum, WeightedMean
 from p2pftl.policies.cloud.clustered import ClusteredFL
+from p2pftl.policies.cloud.robust import RobustCloud
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.partners import DisjointPairs, NoPartners
@@ -31,7 +32,8 @@ from p2pftl.twin.interfaces import SharedModel, WeightedUpdate
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from tests.support.history import check_history
-from tests.support.toys import Outcome, Pull, Toy, simulate, toy
+from tests.support.hospital.nodes import read_header
+from tests.support.toys import Outcome, Pull, Toy, Wire, conduct, simulate, toy
 
 ROUNDS = 12
 DEADLINE = 3.0
@@ -350,6 +352,40 @@ def test_hybrid_on_lossy_links_loses_less_than_one_round_of_training(
         kept += [model.sum() for model in outcome.vectors.values()]
         assert any(CLOUD in merge.weights for merge in outcome.of(events.Merged))
     assert np.mean(kept) > ROUNDS - 1
+
+
+def build_lossy_robust_run(method: str, seed: int, **changes: Any) -> Toy:
+    keys = {
+        "topology": Complete(twins=4).build(1),
+        "link": Link(loss=0.3, timeout=0),
+        "aggregator": NearestNeighbourMixing(),
+        "cloud_overrules_gossip": True,
+    }
+    return replace(build_run(method, seed=seed, **(keys | changes)), coordinator=RobustCloud())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("topology", [Complete(twins=4).build(1), RING], ids=["complete", "ring"])
+def test_robust_hybrid_on_lossy_links_keeps_as_much_training_as_its_worse_part(
+    topology: Topology, tmp_path: Path
+) -> None:
+    kept = {}
+    for method in ("gossip", "fedavg", "hybrid"):
+        runs = [build_lossy_robust_run(method, seed, topology=topology) for seed in range(1, 21)]
+        models = [model for run in runs for model in simulate(run, tmp_path).vectors.values()]
+        kept[method] = np.mean([model.sum() for model in models])
+    assert kept["hybrid"] > min(kept["gossip"], kept["fedavg"]) - 1
+
+
+@pytest.mark.parametrize("rule", [WeightedMean(), NearestNeighbourMixing()], ids=["mean", "nnm"])
+def test_robust_cloud_leaves_twins_their_newer_models_only_if_gossip_is_robust(
+    rule: Any, tmp_path: Path
+) -> None:
+    wire = Wire()
+    conduct(build_lossy_robust_run("hybrid", 1, aggregator=rule), wire, tmp_path)
+    headers = [read_header(message.head) for message in wire.messages]
+    replies = [one for one in headers if one["kind"] == "answer" and one["reply_to"] >= 0]
+    assert all(reply["ranges"] for reply in replies) == isinstance(rule, WeightedMean)
 
 
 def test_cloud_averages_a_hybrid_twin_that_caught_up_by_gossip(tmp_path: Path) -> None:

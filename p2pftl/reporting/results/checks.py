@@ -43,6 +43,7 @@ Check = Callable[[Evidence], Iterable[Finding]]
 _NOTE = re.compile(r"(?:(?P<twin>\S+: )?(?P<code>E\d{3}) )?(?P<text>.*)", re.DOTALL)
 _GRAVE_DATA_CODES = (codes.TOO_FEW_CLASSES, codes.SCANNER_MISMATCH, codes.IMPLAUSIBLE_HU)
 _STOPS = {"interrupted": "was interrupted", "failed": "failed"}
+_MEANS = ("weighted_mean", "push_sum")
 _LEAK = "scores are optimistic"  # E305 and E306 also stand for harmless notes
 
 
@@ -215,6 +216,13 @@ def _check_missed_rounds(run: Evidence) -> Iterator[Finding]:
         yield Finding(codes.MISSED_ROUNDS, Level.SCRIPTED, text)
 
 
+def _may_overwrite_gossip(run: Evidence) -> bool:
+    facts = run.facts
+    is_robust = facts.cloud is not None and facts.cloud["use"] == "robust"
+    is_plain = facts.averages_with_neighbours and facts.policies.get("aggregator") in _MEANS
+    return is_robust and is_plain and run.state.messages_lost > 0
+
+
 def _describe_lagging_twins(run: Evidence) -> str:
     """Name the twins that are present at the end, but have not made up for their missed rounds."""
     state = run.state
@@ -350,6 +358,13 @@ CHECKS: list[Check] = [
     # Exchange
     Rule(codes.PARTICIPANT_LOST, Level.WARNING, _describe_lost_twins),
     _check_missed_rounds,
+    Rule(
+        codes.MISSED_ROUNDS,
+        Level.WARNING,
+        "messages were lost, so the robust cloud may have replaced newer models and undone their"
+        " training. It keeps them only if the twins have a robust aggregator too, such as nnm",
+        when=_may_overwrite_gossip,
+    ),
     Rule(
         codes.ENDS_BEHIND,
         Level.WARNING,
