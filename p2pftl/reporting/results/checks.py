@@ -228,14 +228,12 @@ def _describe_lagging_twins(run: Evidence) -> str:
     state = run.state
     hindered = {*state.missed_rounds.count_by_twin(state.rounds)}
     hindered.update(*(one["twins"] for one in run.facts.incidents if one["kind"] in INTERRUPTIONS))
-    hindered -= state.influence.gone
     need = (
         "a denser graph" if run.facts.robustness.get("stranded") else "more rounds with the others"
     )
-    lags = {twin: lag for twin, lag in state.lags.find_lags().items() if twin in hindered}
-    names = join_names(f"{twin} by about {lag:.0f}" for twin, lag in lags.items())
+    names = join_names(sorted(state.lags.find_twins_behind(hindered) - state.influence.gone))
     return names and (
-        f"the last models of some twins are behind the others: {names} of {state.rounds} rounds."
+        f"some twins missed rounds, and their last models seem to be behind the others: {names}."
         f" To catch up, they need {need}"
     )
 

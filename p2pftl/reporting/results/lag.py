@@ -1,63 +1,91 @@
-"""Count the rounds of training in each model, to find the twins that end behind.
+"""Find the twins that end behind the others.
 
-Training adds one round to a model, and a merge averages the counts with the weights of the models.
-The mean of a cloud or a tree counts as current. Models are also compared as of their last
-merge, because training alone does not make up for the rounds of the other twins. The count is an
-estimate if a rule weighs each parameter differently.
+A twin is behind in two cases:
+
+- It has tried in vain to catch up (see `p2pftl.twin.absence`), and has got no model since. Under a
+  robust rule, only catching up helps, because a merge prefers the models that are as outdated as
+  the twin's own. A live site sees this in its own events.
+- It stopped merging before the others did. A twin that is offline has no role, and may come back
+  when the others have finished.
+
+Under a robust rule, the first case is only a guess: a twin may catch up in part, or by later
+merges. A simulation therefore counts the rounds of training in each model instead. Training adds
+one, and a merge averages the counts with the weights of the models. The count is an estimate if a
+rule weighs each parameter differently.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Set
 
 from p2pftl.core import events
 from p2pftl.reporting.results.plan_facts import PlanInfo
+from p2pftl.twin.absence import Role
 
 MIN_LAG = 1.5  # rounds. A smaller lag is usual after a lost message.
 
 
 class LagTracker:
-    """A tracker of how far each twin's model is behind the most advanced one."""
+    """A tracker of which twins lack the current model."""
 
     def __init__(self, facts: PlanInfo) -> None:
-        self._is_tree = facts.policies.get("exchange") == "tree"
-        # A site does not see other sites merge. With `knowledge`, the weights do not tell all, and
-        # push-sum merges updates of several rounds under one weight.
-        self._is_known = facts.live is None and "knowledge" not in facts.policies
-        self._is_known &= facts.policies.get("aggregator") != "push_sum"
-        self._current: defaultdict[str, float] = defaultdict(float)
-        self._merged = dict.fromkeys(facts.twins, 0.0)
-        self._sent: dict[tuple[str, int], float] = {}  # by twin and round
+        self._is_robust = bool(facts.robustness.get("tolerates"))
+        self._can_count = self._is_robust and facts.live is None
+        # Records stay current without a merge, and of two paired twins only one merges.
+        has_records = facts.policies.get("exchange") == "records"
+        self._all_merge = not has_records and facts.policies.get("partners") != "pairs"
+        self._is_outdated: dict[str, bool] = {}
+        self._merged_round: defaultdict[str, float] = defaultdict(lambda: -1)
+        self._counts: defaultdict[str, float] = defaultdict(float)
+        self._sent: dict[tuple[str, int], float] = {}  # the counts by twin and round
 
     def apply_event(self, event: events.Event) -> None:
         """Update the counts with the next event."""
         twin = event.twin
         match event:
             case events.TrainingFinished() | events.TrainingCarriedOver():
-                self._current[twin] += 1
-                self._sent[twin, event.round] = self._current[twin]
+                self._counts[twin] += 1
+                self._sent[twin, event.round] = self._counts[twin]
             case events.Merged() if any(event.weights.values()):
-                self._current[twin] = self._merged[twin] = self._average_counts(event)
-            case events.RoundDone() if event.heard:  # a custom exchange may report no weights
-                self._merged[twin] = self._current[twin]
+                self._counts[twin] = self._average_counts(event)
+                # A slow twin that never waits takes the models of later rounds.
+                self._record_merge(twin, event.round, *event.sender_rounds.values())
             case events.Revived():
-                self._current[twin] = min(self._current[twin], event.round)
+                self._counts[twin] = min(self._counts[twin], event.round)
 
-    def find_lags(self) -> dict[str, float]:
-        """Return the lag in rounds of each twin that is known to be behind."""
-        most_merged = max(self._merged.values(), default=0.0)
-        most = max(self._current.values(), default=0.0)
-        lags = {
-            twin: max(most_merged - merged, most - self._current[twin])
-            for twin, merged in self._merged.items()
-        }
-        return {twin: lag for twin, lag in lags.items() if lag >= MIN_LAG and self._is_known}
+    def finish_round(self, done: events.RoundDone, role: Role) -> None:
+        """Record whether a twin has ended a round with the current model."""
+        if done.heard:  # distillation and custom exchanges may report no weights
+            self._record_merge(done.twin, done.round)
+        has_model = self._merged_round[done.twin] >= done.round
+        if role is Role.CATCHES_UP or (has_model and not self._is_robust):
+            self._is_outdated[done.twin] = not has_model
+
+    def find_twins_behind(self, hindered: Set[str]) -> set[str]:
+        """Return the twins that lack the current model.
+
+        Args:
+            hindered: the twins that are known to have missed rounds. Others may lag by design.
+        """
+        behind = {twin for twin, is_outdated in self._is_outdated.items() if is_outdated}
+        if self._can_count:
+            behind = _find_lagging(self._counts) & hindered
+        if self._all_merge:
+            behind |= _find_lagging(self._merged_round) & hindered
+        return behind
+
+    def _record_merge(self, twin: str, *rounds: int) -> None:
+        self._merged_round[twin] = max(self._merged_round[twin], *rounds)
 
     def _average_counts(self, merge: events.Merged) -> float:
-        if self._is_tree:
-            return merge.round + 1
-        mean = (1 - sum(merge.weights.values())) * self._current[merge.twin]
+        mean = (1 - sum(merge.weights.values())) * self._counts[merge.twin]
         for sender, weight in merge.weights.items():
             round = merge.sender_rounds.get(sender, merge.round)
-            mean += weight * self._sent.get((sender, round), round + 1)
+            mean += weight * self._sent.get((sender, round), round + 1)  # the cloud is current
         return mean
+
+
+def _find_lagging(rounds: dict[str, float]) -> set[str]:
+    most = max(rounds.values(), default=0.0)
+    return {twin for twin, own in rounds.items() if most - own >= MIN_LAG}

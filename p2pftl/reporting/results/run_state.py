@@ -34,7 +34,7 @@ from p2pftl.reporting.results.validation import (
     diagnose_validation_scores,
 )
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
-from p2pftl.twin.absence import SCRIPTED_ABSENCES, Cause
+from p2pftl.twin.absence import ROLES, SCRIPTED_ABSENCES, Cause
 
 # Duplicate, stale and late messages are normal in a network, so they are counted but not announced.
 UNANNOUNCED_REFUSALS = frozenset(
@@ -346,8 +346,8 @@ class RunState:
 
     @property
     def has_stopped_training(self) -> bool:
-        """Whether no twin has a round left. This holds before the status is known."""
-        return all(row.done or row.lost for row in self.rows.values())
+        """Whether no local twin has a round left. This holds before the status is known."""
+        return all(row.done or row.lost for row in self.local_twin_statuses)
 
     @property
     def ran_to_end(self) -> bool:
@@ -696,6 +696,7 @@ class RunState:
         self.first_round = min(self.first_round, event.round)
         row.round = max(row.round, self.round_number(event.round))
         self.has_merged |= event.heard > 0  # a custom exchange may report no weights
+        self.lags.finish_round(event, ROLES[Cause(row.role_cause)])
         self.fleet.save_totals(event.twin, event.round + 1)
         self._update_progress(row)
 

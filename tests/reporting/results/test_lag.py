@@ -2,43 +2,75 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from p2pftl.core import codes, events
+from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.robust import GeometricMedian, NearestNeighbourMixing
 from p2pftl.reporting.results.checks import assess
 from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.finished_run import load_run
-from p2pftl.reporting.results.lag import LagTracker
-from p2pftl.reporting.results.plan_facts import PlanInfo
 from p2pftl.reporting.results.run_state import RunState
+from p2pftl.topology.incidents import Outage
+from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Ring
 from tests.support.textbook import run_scenario, write_textbook_scenario
-from tests.support.toys import simulate, toy
+from tests.support.toys import Outcome, simulate, toy
 from tests.support.tracer import Tracer
 
 PAIR = ["ct-02", "ct-03"]
 
 
-# The weights of nnm differ between the parameters, and its event has only their mean.
-@pytest.mark.parametrize(
-    ("rule", "error"), [(NearestNeighbourMixing(), 1), (GeometricMedian(), 0.01)]
-)
-def test_lag_equals_the_training_that_the_models_lack(
-    rule: Any, error: float, tmp_path: Path
-) -> None:
-    absent = {name: [(2, 8)] for name in PAIR}
-    run = toy(Ring(twins=6).build(1), rounds=12, task=Tracer, aggregator=rule, absent_rounds=absent)
-    outcome = simulate(run, tmp_path)
-    tracker = LagTracker(PlanInfo.from_mapping({"twins": {name: {} for name in run.names}}))
+def find_twins_behind(outcome: Outcome, *, is_robust: bool, site: str = "") -> set[str]:
+    """Return the twins that a simulation finds behind, or the live site that runs only `site`."""
+    facts: dict[str, Any] = {"twins": {name: {} for name in outcome.vectors}}
+    if is_robust:
+        facts["robustness"] = {"tolerates": ["one attacker"]}
+    if site:
+        facts["live"] = {"site": "east", "twins": [site]}
+    state = RunState()
+    state.apply_event(
+        events.RunPlanned(t=0, name="", seed=1, rounds=14, classes=(), synthetic=True, facts=facts)
+    )
     for event in outcome.events:
-        tracker.apply_event(event)
+        if site in ("", event.twin):
+            state.apply_event(event)
+    text = "".join(one.text for one in assess(Evidence(state)) if one.code == codes.ENDS_BEHIND)
+    return {name for name in outcome.vectors if name in text}
+
+
+def find_outdated_models(outcome: Outcome) -> set[str]:
     held = {name: model.sum() for name, model in outcome.vectors.items()}
-    lags = {name: max(held.values()) - held[name] for name in PAIR}
-    assert {name: tracker.find_lags()[name] for name in PAIR} == pytest.approx(lags, abs=error)
+    return {name for name in held if held[name] < max(held.values()) - 2}
+
+
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [(NearestNeighbourMixing(), PAIR), (GeometricMedian(), PAIR), (WeightedMean(), [])],
+    ids=["nnm", "geometric_median", "mean"],
+)
+def test_simulation_and_live_sites_name_the_models_that_lack_training(
+    rule: Any, expected: list[str], tmp_path: Path
+) -> None:
+    run = toy(
+        Ring(twins=6).build(1),
+        rounds=14,
+        round_seconds=10.0,
+        task=Tracer,
+        aggregator=rule,
+        link=Link(timeout=0),
+        incidents=[Outage(name, 15.0, 75.0) for name in PAIR],
+    )
+    outcome = simulate(run, tmp_path)
+    is_robust = bool(expected)
+    assert find_outdated_models(outcome) == {*expected}
+    assert find_twins_behind(outcome, is_robust=is_robust) == {*expected}
+    for site in run.names:
+        assert find_twins_behind(outcome, is_robust=is_robust, site=site) == {site} & {*expected}
 
 
 def script_outages(names: list[str], **keys: Any) -> list[dict[str, Any]]:
@@ -82,8 +114,46 @@ def test_plan_and_run_name_the_same_twins_as_behind(case: str, tmp_path: Path) -
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_alone", [True, False])
+@pytest.mark.parametrize(
+    "keys",
+    [{"aggregator": "push_sum"}, {"knowledge": "distil"}, {"method": "def_kt"}],
+    ids=["push-sum", "distil", "def_kt"],
+)
+def test_returning_twin_ends_behind_only_if_its_neighbours_have_left(
+    keys: dict[str, Any], is_alone: bool, tmp_path: Path
+) -> None:
+    incidents = script_outages(["ct-02"], until=5)
+    if is_alone:
+        incidents += script_outages(["ct-01", "ct-03"], at=4, until=None)
+    ring = {"method": "gossip", "topology": {"use": "ring", "twins": 5}, "training": {"steps": 1}}
+    file = write_textbook_scenario(tmp_path, rounds=12, incidents=incidents, **(ring | keys))
+    findings = load_run(run_scenario(file).folder).findings
+    text = "".join(one.text for one in findings if one.code == codes.ENDS_BEHIND)
+    assert re.findall(r"ct-\d+", text) == (["ct-02"] if is_alone else [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("aggregator", ["weighted_mean", "nnm"])
+def test_robust_cloud_on_lossy_links_is_a_warning_unless_gossip_is_robust(
+    aggregator: str, tmp_path: Path
+) -> None:
+    file = write_textbook_scenario(
+        tmp_path,
+        method="hybrid",
+        cloud="robust",
+        aggregator=aggregator,
+        topology={"use": "complete", "twins": 4},
+        links={"loss": 0.3, "timeout": 0},
+    )
+    findings = load_run(run_scenario(file).folder).findings
+    warnings = [one.text for one in findings if one.code == codes.MISSED_ROUNDS and one.is_grave]
+    assert any("robust cloud" in text for text in warnings) == (aggregator == "weighted_mean")
+
+
+@pytest.mark.slow
 def test_twin_that_returns_after_the_server_has_left_ends_behind(tmp_path: Path) -> None:
     incidents = script_outages(["ct-02"]) + script_outages(["cloud"], at=3, until=None)
     result = run_scenario(write_textbook_scenario(tmp_path, rounds=8, incidents=incidents))
     [finding] = [one for one in load_run(result.folder).findings if one.code == codes.ENDS_BEHIND]
-    assert "ct-02 by about 5" in finding.text
+    assert re.findall(r"ct-\d+", finding.text) == ["ct-02"]
