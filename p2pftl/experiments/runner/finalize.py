@@ -17,6 +17,7 @@ from p2pftl.core.findings import Finding, Level, format_findings, read_findings,
 from p2pftl.core.utils.log_file import collect_versions
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import track_activity
+from p2pftl.experiments.runner.model_card import complete_cards
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PUBLIC_MODEL_FILE
 from p2pftl.experiments.runner.run_pass import ExecutionOutcome
 from p2pftl.reporting.report.headline_text import (
@@ -108,6 +109,9 @@ def finish_run(
         document = write_summary(
             folder, outcome, local_baseline, executor_name, wall_seconds, no_transfer=no_transfer
         )
+        if outcome.ran_to_end:
+            findings = read_findings(document["findings"])
+            complete_cards(folder / MODELS_FOLDER, outcome.summary.last_state, findings)
         lines = [line_prefix + line for line in _format_results(folder, document, outcome)]
         if report and results_first:
             notices.info("\n".join(lines))
@@ -140,7 +144,7 @@ def write_summary(
     wall_seconds: float,
     *,
     no_transfer: ExecutionOutcome | None = None,
-) -> dict[str, object]:
+) -> dict[str, Any]:
     """Write the summary of a run, and return it."""
     logger.info("writing the results to %s", folder)
     document = outcome.summary.to_dict(

@@ -5,19 +5,22 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
+from itertools import product
+from pathlib import Path
 from typing import Any
 
 from p2pftl import __version__
 from p2pftl.core import codes
-from p2pftl.core.findings import Finding, Level, select_findings
+from p2pftl.core.findings import Finding, Level
 from p2pftl.data.bags import Pooling
 from p2pftl.data.cohort import Cohort, DataSource, Sample
 from p2pftl.data.sources.domains import Domains
 from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.experiments.runner.final_models import BEST_FOLDER
 from p2pftl.experiments.runner.run_folder import PUBLIC_MODEL_FILE
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec
 from p2pftl.learning.distillation.extension import strip_extra_layout
-from p2pftl.learning.networks.model_file import CARD_FORMAT
+from p2pftl.learning.networks.model_file import CARD_FORMAT, add_caveats
 from p2pftl.reporting.results.checks import assess
 from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.privacy import describe_collusion_assumption, describe_guarantee
@@ -25,6 +28,7 @@ from p2pftl.reporting.results.public_scores import summarize_public_scores
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.serialize import dump_sections
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 # Do not reword STAYS_AT_SITE: it is stored in model files and compared in a privacy check.
 STAYS_AT_SITE = "it holds its site's own head, without noise: it must not leave that site"
@@ -37,6 +41,7 @@ PUBLIC_CAVEATS = (
     "epsilon does not cover the data on which the backbone was trained",
 )
 SEEDED_NOISE = "the noise comes from the seed and can be removed: do not publish this model"
+_INTRODUCTIONS = {Level.PROBLEM: "its run was degraded: ", Level.WARNING: "its run warned: "}
 
 
 def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
@@ -66,22 +71,41 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
 def add_privacy_and_caveats_to_cards(
     cards: Mapping[str, Mapping[str, Any]], state: RunState, findings: Sequence[Finding]
 ) -> dict[str, dict[str, Any]]:
-    """Add the run's current privacy guarantee and findings to the model cards.
-
-    A card may leave its site. Problems can depend on single patients, so only the cards of a
-    simulation without privacy state them.
-    """
+    """Add the run's current privacy guarantee and findings to the model cards."""
     guarantee = describe_guarantee(state)
-    doubts = [finding.text for finding in findings if finding.in_card]
-    if not (state.facts.privacy or state.is_live):
-        problems = select_findings(findings, Level.PROBLEM)
-        doubts = [f"its run was degraded: {problem.text}" for problem in problems] + doubts
+    doubts = _list_caveats(state, findings)
     caveats = {twin: card["caveats"] + doubts for twin, card in cards.items()}
     for twin, own in caveats.items():
         if twin in state.records.personalised and STAYS_AT_SITE not in own:
             is_shared = not state.records.peer_weights[twin].is_personalised
             own.append(BEST_STAYS_AT_SITE if is_shared else STAYS_AT_SITE)
     return {twin: {**card, **guarantee, "caveats": caveats[twin]} for twin, card in cards.items()}
+
+
+def complete_cards(folder: Path, state: RunState, findings: Sequence[Finding]) -> None:
+    """Add the findings of the test to the cards of the twins' last and best models in `folder`.
+
+    The models are saved before the test, because the baselines then replace the twins.
+
+    Raises:
+        CheckpointError: E509 if a file cannot be written
+    """
+    caveats = _list_caveats(state, findings)
+    with translate_disk_errors("the model cards"):
+        for place, twin in product((folder, folder / BEST_FOLDER), state.rows):
+            add_caveats(place / f"{twin}.safetensors", caveats)
+
+
+def _list_caveats(state: RunState, findings: Sequence[Finding]) -> list[str]:
+    """Return the findings that a card states.
+
+    A card may leave its site. Problems and warnings can depend on single patients, so only the
+    cards of a simulation without privacy state all of them.
+    """
+    is_open = not (state.facts.privacy or state.is_live)
+    grave = [one for one in findings if is_open and one.is_grave and not one.in_card]
+    lasting = [one.text for one in findings if one.in_card]
+    return [_INTRODUCTIONS[one.level] + one.text for one in grave] + lasting
 
 
 def describe_public_model(plan: Plan, state: RunState, twin: str) -> dict[str, object]:

@@ -303,9 +303,13 @@ class PlanExecution:
                 if not scheduler.paused:
                     self.interrupts.let_checkpoint_finish()
                     digest = dispatch.recorder.preview_digest(observer.make_run_finished_event())
-                    final = add_privacy_and_caveats_to_cards(
-                        cards, observer.state, observer.assess()
-                    )
+                    # The test may still refute a warning, so `complete_cards` adds those.
+                    settled = [
+                        finding
+                        for finding in observer.assess()
+                        if finding.in_card or finding.level is Level.PROBLEM
+                    ]
+                    final = add_privacy_and_caveats_to_cards(cards, observer.state, settled)
                     consensus = self._save_models(scheduler, final, digest)
                     living = self._list_living(scheduler)
                     self._save_public_model(living, observer.state)

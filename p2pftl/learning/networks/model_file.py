@@ -9,17 +9,19 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
+from safetensors.numpy import save
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
+from p2pftl.core.utils.atomic_write import write_atomically
 
 if TYPE_CHECKING:
     from p2pftl.learning.model_card import ModelCard
@@ -58,6 +60,15 @@ def read_card(path: Path) -> ModelCard | None:
         card = json.loads((file.metadata() or {}).get(CARD_KEY, "null"))
         return cast("ModelCard", card) if isinstance(card, dict) else None
     return None
+
+
+def add_caveats(path: Path, caveats: Sequence[str]) -> None:
+    """Add the caveats that a model file's card lacks. Do nothing if there is no such file."""
+    card = read_card(path)
+    if card and (new := [text for text in caveats if text not in card["caveats"]]):
+        tensors = _read_checked(path, card["digest"])
+        metadata = encode_card({**card, "caveats": card["caveats"] + new}, tensors)
+        write_atomically(path, save(tensors, metadata=metadata))
 
 
 def read_model_file(path: Path) -> tuple[ModelCard, dict[str, Vector]]:

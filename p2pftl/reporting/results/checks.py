@@ -4,8 +4,8 @@ A check takes the `Evidence` of a run, and yields findings. One without text is 
 check, add it to `CHECKS`: as a `Rule` if it has one code and one level, and else as a function.
 
 The checks run for the plan, after the last round, and once the models are tested. The second pass
-decides the status and fills the model cards, so a problem must not depend on the test results. The
-last pass is stored in summary.json.
+decides the status, so a problem must not depend on the test results. The last pass is stored in
+summary.json, and completes the model cards.
 """
 
 from __future__ import annotations
