@@ -202,8 +202,7 @@ def run(
         from p2pftl.simulation.ray.forking.control import warm_up_fork_server
 
         context.with_resource(warm_up_fork_server())
-    scenario, notes = _load_scenario(file, settings, method, variant, seed, can_stop=not live)
-    _print_lines(notes)  # at once, while the user can still change the settings
+    scenario = _load_scenario(file, settings, method, variant, seed, can_stop=not live)
     from p2pftl.experiments.runner import run as runner
     from p2pftl.reporting.report.terminal.live import choose_display
 
@@ -248,9 +247,10 @@ def validate(
     trust: Trust = False,
 ) -> int:
     """Check a scenario without running it."""
+    from p2pftl.scenario.load import list_setting_findings
     from p2pftl.scenario.robustness import describe_robustness
 
-    scenario, notes = _load_scenario(file, settings, method, variant, seed)
+    scenario = _load_scenario(file, settings, method, variant, seed)
     if scenario.privacy and scenario.privacy.public:
         from p2pftl.scenario.public_images import check_public_path
 
@@ -263,7 +263,8 @@ def validate(
     if scenario.variants:
         text += f", {format_count(len(scenario.variants), 'variant')}"
     print_text(f"{file} is valid: {text}")
-    _print_lines(notes)
+    for finding in list_setting_findings(scenario):
+        print_text(str(finding))
     for warning in describe_robustness(scenario, graph).get("robustness", {}).get("warnings", ()):
         print_text(f"warning {warning}")
     _print_policy_files(scenario)
@@ -288,7 +289,7 @@ def plan(
         problem = "the output file already exists"
         fix = "delete it, or choose another --partition"
         raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(partition), fix=fix)
-    scenario, notes = _load_scenario(file, settings, method, variant, seed)
+    scenario = _load_scenario(file, settings, method, variant, seed)
     _print_policy_files(scenario)
     from p2pftl.experiments.runner.preview import preview_plan
     from p2pftl.reporting.report.terminal.plan_view import print_plan
@@ -301,7 +302,6 @@ def plan(
         security=preview.security,
         profiles=preview.profiles,
         wall_time=preview.wall_time,
-        notes=notes,
     )
     print_fault_list(preview.federation.catalogue.fault_list)
     if preview.cache:
@@ -441,23 +441,18 @@ def _load_scenario(
     seed: int | None,
     *,
     can_stop: bool = True,
-) -> tuple["Scenario", list[str]]:
-    """Return a scenario and its notes. Unless `can_stop`, a method adds no early stopping."""
-    from p2pftl.scenario.load import list_method_notes, load_scenario
+) -> "Scenario":
+    """Load a scenario. Unless `can_stop`, a method adds no early stopping."""
+    from p2pftl.scenario.load import load_for_run
 
     logger.info("loading %s", file)
     changes = [*(settings or ())]
     if seed is not None:
         changes.append(f"seed={seed}")
-    scenario = load_scenario(file, changes, variant=variant, method=method)
+    scenario = load_for_run(file, changes, variant=variant, method=method)
     if "stop" in scenario.head_presets and not can_stop:
-        scenario = load_scenario(file, ["stop=null", *changes], variant=variant, method=method)
-    return scenario, list_method_notes(scenario, file, changes, method)
-
-
-def _print_lines(lines: list[str]) -> None:
-    for line in lines:
-        print_text(line)
+        scenario = load_for_run(file, ["stop=null", *changes], variant=variant, method=method)
+    return scenario
 
 
 def _refuse_options(options: dict[str, object], subject: str) -> None:

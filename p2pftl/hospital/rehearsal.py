@@ -69,10 +69,14 @@ def run_live_rehearsal(
             correct
     """
     values, notes = make_live_settings(scenario)
-    scenario = replace(load_scenario_from_dict(values, path), sinks=scenario.sinks)
+    scenario = replace(
+        load_scenario_from_dict(values, path),
+        sinks=scenario.sinks,
+        dropped_presets=scenario.dropped_presets,
+        head_presets=scenario.head_presets,
+        load_notes=(*scenario.load_notes, *notes),
+    )
     check_sinks(scenario.sinks)
-    for note in notes:
-        view.show_note(f"note {note}")
     folder = RunFolder(out, scenario.name, force=force)
     with closing(folder), folder.log, InterruptHandler(time_limit) as interrupts:
         with ExitStack() as stack:

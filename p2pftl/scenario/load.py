@@ -16,6 +16,7 @@ from pydantic import ValidationError
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError, TopologyError, UsageError, suggest_name
+from p2pftl.core.findings import Finding, Level, sort_findings
 from p2pftl.core.plugins.policy_files import find_policy_files
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.kernel_table import Kernel
@@ -215,45 +216,45 @@ class _VariantLoader:
         return True
 
 
-def list_method_notes(
-    scenario: Scenario, path: Path, overrides: Sequence[str], method: str | None
-) -> list[str]:
-    """Return a note for each setting that the method ignores or that clashes with its presets.
-
-    `path`, `overrides` and `method` are the arguments with which `scenario` was loaded.
-    """
-    values = dump_method(scenario)
-    notes = [f"warning {warning}"] if (warning := describe_overridden_method(values)) else []
-    notes += [
-        f"note the method's default for {key} is left out, to avoid this conflict: {reason}"
-        for key, reason in scenario.dropped_presets
-    ]
-    notes += list_head_notes(scenario)
-    notes += [f"note {note}" for note in list_ignored_settings(scenario)]
+def load_for_run(
+    path: Path, overrides: Sequence[str], *, variant: str | None, method: str | None
+) -> Scenario:
+    """Load a scenario as `load_scenario` does, and note what else `method` changes in it."""
+    scenario = load_scenario(path, overrides, variant=variant, method=method)
     if method is not None:
         with suppress(P2pftlError):  # the settings may be valid only with the new method
+            values = dump_method(scenario)
             before = dump_method(load_scenario(path, overrides, skip_source_task=True))
-            notes += [f"note {method} {change}" for change in list_unequal_settings(values, before)]
+            changes = list_unequal_settings(values, before)
             if before["algorithm"] and not values["algorithm"]:
-                notes.append(
-                    f"note {method} replaces the file's algorithm; --set algorithm=... adds it"
-                )
-    return notes
+                changes += ("replaces the file's algorithm; --set algorithm=... adds it",)
+            return replace(scenario, load_notes=tuple(f"{method} {one}" for one in changes))
+    return scenario
 
 
-def list_head_notes(scenario: Scenario) -> list[str]:
-    """Return a note if the head is not obtained as the method's name or the file suggests."""
-    if untrained := describe_untrained_method(dump_method(scenario)):
-        return [f"note {untrained}"]
-    if not scenario.head_presets:
-        return []
+def list_setting_findings(scenario: Scenario) -> list[Finding]:
+    """Return a finding for each setting that the method ignores, changes or clashes with."""
+    values = dump_method(scenario)
+    notes = [
+        f"the method's default for {key} is left out, to avoid this conflict: {reason}"
+        for key, reason in scenario.dropped_presets
+    ]
+    notes.append(describe_untrained_method(values) or _describe_head_presets(scenario))
+    notes += [*list_ignored_settings(scenario), *scenario.load_notes]
+    overridden = Finding(codes.SETTING_NOTE, Level.WARNING, describe_overridden_method(values))
+    return sort_findings(
+        [overridden, *(Finding(codes.SETTING_NOTE, Level.NOTE, note) for note in notes)]
+    )
+
+
+def _describe_head_presets(scenario: Scenario) -> str:
     presets = ", ".join(
         f"{key}: {json.dumps(value)}" for key, value in scenario.head_presets.items()
     )
-    return [
-        f"note {scenario.method} trains the head that gossip_lda computes in closed form, so it"
-        f" uses {presets}; --set overrides this"
-    ]
+    return presets and (
+        f"{scenario.method} trains the head that gossip_lda computes in closed form, so it uses"
+        f" {presets}; --set overrides this"
+    )
 
 
 def load_source_task(scenario: Scenario) -> Scenario:

@@ -198,6 +198,7 @@ class Scenario:
             reason) pairs; not a key of the file
         head_presets: the values that `switch_method` chose for training a head, by dotted key; not
             a key of the file
+        load_notes: what else `--method` or `--live` changed; not a key of the file
         runs_at_live_site: whether the scenario runs at a live site, without a common test set
         seed_chosen: whether the seed was chosen because the file gives none; not a key of the file
         files: Python files with classes that the scenario or a variant uses; not a key of the file
@@ -284,6 +285,7 @@ class Scenario:
     head_presets: Mapping[str, object] = field(
         default_factory=dict, compare=False, metadata={"key": False}
     )
+    load_notes: tuple[str, ...] = field(default=(), compare=False, metadata={"key": False})
     runs_at_live_site: bool = field(default=False, repr=False, metadata={"key": False})
     seed_chosen: bool = field(default=False, compare=False, metadata={"key": False})
     files: frozenset[PolicyFile] = field(

@@ -14,7 +14,7 @@ import p2pftl
 from p2pftl.experiments.comparison.methods import load_methods
 from p2pftl.experiments.comparison.run_matrix import expand_grid, load_variants
 from p2pftl.hospital.live_scenario import make_live_settings
-from p2pftl.scenario.load import list_head_notes, load_scenario
+from p2pftl.scenario.load import list_setting_findings, load_scenario
 from p2pftl.scenario.methods import METHODS, identify_method
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import Scenario
@@ -137,16 +137,16 @@ def test_notes_name_only_the_keys_that_the_switch_chose(tmp_path: Path) -> None:
     file = write(tmp_path, **LDA)
     command = ["validate", str(file), "--method", "fedavg"]
     assert "rounds: 200" in CliRunner().invoke(app, command).output
-    (note,) = list_head_notes(load_scenario(file, ["rounds=9"], method="fedavg"))
-    assert "stop:" in note
-    assert "rounds:" not in note
-    assert not list_head_notes(load_scenario(file, method="local"))
+    (note,) = list_setting_findings(load_scenario(file, ["rounds=9"], method="fedavg"))
+    assert "stop:" in note.text
+    assert "rounds:" not in note.text
+    assert not list_setting_findings(load_scenario(file, method="local"))
 
 
 def test_fedavg_with_explicit_closed_form_head_gets_a_note(tmp_path: Path) -> None:
     file = write(tmp_path, method="fedavg", transfer="head", knowledge="lda")
-    (note,) = list_head_notes(load_scenario(file, method="fedavg"))
-    assert "knowledge: lda" in note
+    (note,) = list_setting_findings(load_scenario(file, method="fedavg"))
+    assert "knowledge: lda" in note.text
 
 
 def test_live_run_trains_switched_method_without_early_stopping(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 
 import p2pftl
 from benchmarks.guard import list_hub_models
+from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.experiments.comparison.methods import load_methods
@@ -127,7 +128,7 @@ def test_explicit_setting_overrides_method_preset_and_plan_warns(tmp_path: Path)
     file = write(tmp_path, method="fedavg", partners="all")
     assert name_policies(load_scenario(file)) == ("all", "fedavg")
     printed = CliRunner().invoke(app, ["plan", str(file)], env={"COLUMNS": "200"}).output
-    assert "warning method: fedavg" in printed
+    assert "warning E843 method: fedavg" in printed
     assert "hybrid (partners: all, cloud: fedavg)" in printed
 
 
@@ -218,7 +219,7 @@ def test_comparison_flags_gossip_settings_that_fedavg_drops(
     assert [text.split()[1] for text in fedavg.caveats] == [caveat]
     assert not local.caveats
     printed = CliRunner().invoke(app, ["validate", str(file), "--method", "fedavg"]).output
-    assert f"note fedavg has {caveat}" in printed
+    assert f"note E843 fedavg has {caveat}" in printed
 
 
 def test_compared_server_methods_share_aggregation_interval_or_are_flagged(tmp_path: Path) -> None:
@@ -364,6 +365,7 @@ def test_differential_privacy_drops_inherited_lda_head_but_rejects_explicit_one(
             load_scenario(file, [privacy, written], method="fedavg")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "key"), [("gossip_robust", "training.steps"), ("scaffold", "training.optimizer")]
 )
@@ -371,9 +373,9 @@ def test_python_api_reports_settings_that_conflict_with_method_preset(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], method: str, key: str
 ) -> None:
     file = write(tmp_path, training={"epochs": 2, "optimizer": "adam"})
-    with pytest.raises(P2pftlError, match="E604"):  # ends the call before any training
-        p2pftl.run(file, method=method, out=tmp_path / "run", executor="ray", address="no address")
-    assert key in capsys.readouterr().out
+    run = p2pftl.run(file, method=method, rounds=1, out=tmp_path / "run", report=False)
+    assert key in capsys.readouterr().out.partition("round 1/1")[0]
+    assert any(key in one.text for one in run.findings if one.code == codes.SETTING_NOTE)
 
 
 def test_custom_server_is_described_by_its_class_without_checksum() -> None:

@@ -13,8 +13,7 @@ from p2pftl.core.events.base import Event
 class RunPlanned(Event):
     """The plan of the whole run, before anything is trained.
 
-    The run's digest excludes `metrics`, `goal`, `data_notes` and `data_checksum`, because they are
-    not results.
+    The run's digest excludes the fields after `facts`, because they are not results.
 
     Attributes:
         synthetic: whether no patient data is used
@@ -23,6 +22,7 @@ class RunPlanned(Event):
         goal: the learning goal, such as "to find nodule"
         data_notes: notes on data that the reader left out, changed or guessed
         data_checksum: `Catalogue.checksum`, for resuming
+        setting_findings: the findings on how the scenario was read, as in summary.json
     """
 
     name: str
@@ -35,6 +35,7 @@ class RunPlanned(Event):
     goal: str = field(default="", metadata={"digest": False})
     data_notes: tuple[str, ...] = field(default=(), metadata={"digest": False})
     data_checksum: str = field(default="", metadata={"digest": False})
+    setting_findings: tuple[Mapping[str, Any], ...] = field(default=(), metadata={"digest": False})
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -22,7 +22,7 @@ from p2pftl.experiments.runner.run_folder import (
     choose_run_path,
 )
 from p2pftl.reporting.report.terminal.progress_bar import show_progress
-from p2pftl.scenario.load import list_method_notes, load_scenario
+from p2pftl.scenario.load import load_for_run
 
 
 @show_notices()
@@ -100,9 +100,7 @@ def run(
         grant_trust(trust),
         resolve_scenario_arguments(source, settings, executor, resume=resume) as provided,
     ):
-        checked = load_scenario(*provided, variant=variant, method=method)
-        for note in list_method_notes(checked, *provided, method):
-            notices.warning("%s", note)
+        checked = load_for_run(*provided, variant=variant, method=method)
         objects = list_given_objects()
         folder = folder or choose_run_path(checked.name)
         with restore_torch_settings(), nullcontext() if quiet else show_progress():

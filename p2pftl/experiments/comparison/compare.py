@@ -16,7 +16,6 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError, describe_os_error, suggest_name
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.log_file import LogFile
-from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.core.utils.resources import count_usable_cores
 from p2pftl.experiments.comparison.analysis.folds import join_folds
@@ -62,7 +61,6 @@ from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.ignored_settings import list_ignored_settings
-from p2pftl.scenario.load import list_head_notes
 from p2pftl.scenario.methods import METHODS
 from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.sections import TuningSection
@@ -165,8 +163,6 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
         _require_two_twins(selected_twins, rows[0])
     count = 1 if options.folds else DEFAULT_SEED_COUNT
     seeds = choose_seeds(options.file, options.settings, options.seeds, options.axes, count)
-    for note in dict.fromkeys(note for row in rows for note in list_head_notes(row.scenario)):
-        notices.warning("%s", note)
     name = scenario.name
     out = options.out or Path("runs") / f"{name}-{'sweep' if options.axes else 'compare'}"
     with (

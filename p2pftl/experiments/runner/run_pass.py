@@ -7,7 +7,7 @@ import math
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from p2pftl.core import codes
@@ -56,6 +56,7 @@ from p2pftl.reporting.results.evaluation.prediction_set import RunPredictionSet
 from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.cost import predict_evaluation_interval
+from p2pftl.scenario.load import list_setting_findings
 from p2pftl.scenario.participant_factory import Reuse
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import CheckpointStore
@@ -448,4 +449,5 @@ def make_run_planned_event(plan: Plan) -> RunPlanned:
         goal=scenario.task.describe_goal(plan.catalogue.classes),
         data_notes=plan.data_notes,
         data_checksum=plan.catalogue.checksum,
+        setting_findings=tuple(map(asdict, list_setting_findings(scenario))),
     )

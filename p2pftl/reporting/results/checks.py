@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 from p2pftl.core import codes
-from p2pftl.core.findings import Finding, Level, sort_findings
+from p2pftl.core.findings import Finding, Level, read_findings, sort_findings
 from p2pftl.core.utils.terminal_text import format_count, join_names
 from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
 from p2pftl.reporting.results.chance import describe_chance_caveat, is_beyond_chance
@@ -33,6 +33,7 @@ from p2pftl.reporting.results.evaluation.headline import (
 from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.missed_rounds import INTERRUPTIONS, describe_missed_rounds
 from p2pftl.reporting.results.privacy import describe_privacy_scope, list_noise_warnings
+from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
 from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.reporting.results.validation import AT_CHANCE, ONLY_RANKS
@@ -54,6 +55,15 @@ def assess(run: Evidence, observed: Iterable[Finding] = ()) -> list[Finding]:
         observed: what only the process of the run can know, such as why an actor died
     """
     return sort_findings([*observed, *(finding for check in CHECKS for finding in check(run))])
+
+
+def list_opening_findings(state: RunState) -> list[Finding]:
+    """Return the findings that a run shows before it trains, while the user can still stop it."""
+    return [
+        finding
+        for finding in assess(Evidence(state))
+        if finding.is_grave or finding.level is Level.SCRIPTED or finding.code == codes.SETTING_NOTE
+    ]
 
 
 def parse_note(note: str, code: str, level: Level, *, in_card: bool = False) -> Finding:
@@ -328,6 +338,7 @@ CHECKS: list[Check] = [
         "no twin finished a round, so the models are untrained; raise duration",
         when=lambda run: run.state.rounds_in_time == 0 and not run.state.records.last,
     ),
+    lambda run: read_findings(run.state.plan.setting_findings if run.state.plan else ()),
     # Data and test
     *TEST_CHECKS,
     Rule(

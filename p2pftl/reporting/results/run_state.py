@@ -528,8 +528,6 @@ class RunState:
                     row.is_remote = row.name not in live["twins"]
                     row.site = "" if row.is_remote else self.site
         self.attackers = facts.attacks
-        for warning in (*facts.robustness.get("warnings", ()), *facts.deadline_warnings):
-            self._add_note(event.t, "warn", warning)
         if facts.cloud:
             self.get_participant(CLOUD)
         for incident in facts.incidents:

@@ -42,6 +42,7 @@ from p2pftl.reporting.results.evaluation.headline import (
     list_score_caveats,
     may_divide_patients,
 )
+from p2pftl.scenario.load import list_setting_findings
 
 
 @dataclass(frozen=True)
@@ -218,6 +219,7 @@ class ComparisonResults:
         """The findings of all runs and of the comparison itself, the gravest first."""
         # The comparison judges these from all runs together.
         superseded = {codes.SITE_CONFOUNDED, codes.SINGLE_SEED, codes.VERDICTS_DIFFER}
+        superseded.add(codes.SETTING_NOTE)  # a run's saved scenario does not tell how it was read
         if self.folds:  # every patient is tested
             superseded |= {codes.FEW_TEST_PATIENTS, codes.CLASS_NOT_TESTED, codes.SITES_NOT_SCORED}
         if self.headline_metric.test or self.headline_metric.key.startswith(SITE_PREFIX):
@@ -230,9 +232,11 @@ class ComparisonResults:
             for row in rows
         }
         of_variants = {row.variant: [[*self._check_variant(row)]] for row in rows}
+        of_settings = {row.name: [list_setting_findings(row.scenario)] for row in self.variants}
         return sort_findings(
             [
                 *self._check_repeats(),
+                *merge_findings(of_settings),
                 *merge_findings(of_variants),
                 *merge_findings(of_runs, superseded),
             ]

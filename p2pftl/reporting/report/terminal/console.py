@@ -63,3 +63,11 @@ def format_table(table: Table, console: Console | None = None) -> str:
     with console.capture() as capture:
         console.print(make_rich_table(table))
     return "".join(f"{line.rstrip()}\n" for line in capture.get().splitlines())
+
+
+def print_findings(console: Console, lines: Iterable[str]) -> None:
+    """Print the lines of findings, each with its level in colour."""
+    for line in map(Text, lines):
+        line.highlight_regex("^(problem|warning)", "bold red")
+        line.highlight_regex("^note", "yellow")
+        console.print(line, soft_wrap=True)

@@ -11,6 +11,7 @@ from typing import Protocol, TextIO
 from p2pftl.core import events
 from p2pftl.core.events import Event
 from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.reporting.results.checks import list_opening_findings
 from p2pftl.reporting.results.formatting import (
     format_bytes,
     format_count,
@@ -81,12 +82,8 @@ class PlainDisplay:
         run_state.apply_event(event)
         if isinstance(event, events.RunPlanned):
             self._print_line(describe_run_start(run_state))
-            for sentence in run_state.facts.attack_script:
-                self._print_line(f"{TONE_MARKS['scripted']} {sentence}, as scripted")
-            for warning in run_state.notes:
-                self._print_line(f"{TONE_MARKS['warn']} {warning.text}")
-            self._notes_seen = run_state.note_count
-            return
+            for finding in list_opening_findings(run_state):
+                self._print_line(str(finding))
         # A note with a `kind` can repeat. Hold it back so that it is printed once, with its count.
         if run_state.note_count != self._notes_seen:
             self._print_pending_note()

@@ -10,6 +10,7 @@ from p2pftl.reporting.report.terminal.console_log import (
     describe_run_progress,
     describe_run_start,
 )
+from p2pftl.reporting.results.checks import list_opening_findings
 from p2pftl.reporting.results.run_state import RunState
 
 logger = logging.getLogger(__name__)
@@ -39,6 +40,8 @@ class EventLogger:
             logger.debug("%s t=%.3f %s", type(event).__name__, event.t, " ".join(fields))
         if isinstance(event, events.RunPlanned):
             logger.info(describe_run_start(state))
+            for finding in list_opening_findings(state):
+                logger.info(str(finding))
         if new := state.note_count - self._note_count:
             self._note_count = state.note_count
             for note in list(state.notes)[-new:]:

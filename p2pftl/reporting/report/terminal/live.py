@@ -18,7 +18,7 @@ from p2pftl.core.utils.progress import (
     list_progress,
     select_activities_to_show,
 )
-from p2pftl.reporting.report.terminal.console import TerminalConsole
+from p2pftl.reporting.report.terminal.console import TerminalConsole, print_findings
 from p2pftl.reporting.report.terminal.console_log import (
     PlainDisplay,
     QuietDisplay,
@@ -32,6 +32,7 @@ from p2pftl.reporting.report.terminal.twin_table import (
     TwinTable,
     make_dimmed_text_line,
 )
+from p2pftl.reporting.results.checks import list_opening_findings
 from p2pftl.reporting.results.formatting import (
     format_bytes,
     format_count,
@@ -83,14 +84,15 @@ class LiveDisplay:
         )
 
     def __call__(self, event: Event) -> None:
+        # The actors start after the plan event, so keep the status message until the next event.
+        if isinstance(event, RunPlanned):
+            self.replay(event)
+            return
         with self._lock:
-            # The actors start after the plan event, so keep the status message until the next
-            # event.
-            if not isinstance(event, RunPlanned):
-                if self._first_event_at is None:
-                    self._first_event_at = self._now()
-                    self._first_progress = self.run_state.progress
-                self._status = ""
+            if self._first_event_at is None:
+                self._first_event_at = self._now()
+                self._first_progress = self.run_state.progress
+            self._status = ""
             self.run_state.apply_event(event)
             if self.run_state.status:
                 self._ended_at = self._now()
@@ -98,6 +100,8 @@ class LiveDisplay:
     def replay(self, event: Event) -> None:
         with self._lock:
             self.run_state.apply_event(event)
+        if isinstance(event, RunPlanned):  # printing redraws the screen, which takes the lock
+            print_findings(self.console, map(str, list_opening_findings(self.run_state)))
 
     def show_note(self, text: str) -> None:
         self.console.print(text, soft_wrap=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from rich.console import Console
@@ -12,7 +12,11 @@ from rich.text import Text
 from p2pftl.core.events import RunPlanned
 from p2pftl.core.events.facts import SourceTaskInfo, TopologyInfo
 from p2pftl.core.findings import Level, format_findings, select_findings
-from p2pftl.reporting.report.terminal.console import TerminalConsole, make_rich_table
+from p2pftl.reporting.report.terminal.console import (
+    TerminalConsole,
+    make_rich_table,
+    print_findings,
+)
 from p2pftl.reporting.results.checks import assess
 from p2pftl.reporting.results.evaluation.confounding import assess_site_confounding
 from p2pftl.reporting.results.evidence import Evidence
@@ -42,7 +46,6 @@ def print_plan(
     security: str = "",
     profiles: Profiles | None = None,
     wall_time: str = "",
-    notes: Sequence[str] = (),
 ) -> None:
     """Print what decides trust in a planned run, then its graph, data, cost and incidents.
 
@@ -51,7 +54,6 @@ def print_plan(
         packing: how the twins would be packed into Ray actors on this machine
         security: how messages are signed, encrypted and filtered
         wall_time: how long the run would take on this machine
-        notes: lines on how the scenario file was read
     """
     screen = console or TerminalConsole()
     state = RunState()
@@ -59,11 +61,11 @@ def print_plan(
     facts = state.facts
     findings = assess(Evidence(state))
     screen.print(Text(_describe_experiment(plan, facts), "bold"), soft_wrap=True)
-    _print_findings(screen, [*format_findings(findings, "at the end"), *notes])
+    print_findings(screen, format_findings(findings, "at the end"))
     if source := facts.source:
         screen.print(Text("first ", "bold").append(_describe_source_run(source), "not bold"))
     lines = _list_overview(plan, facts, method, packing, security, wall_time)
-    overview = [(Cell(title, style="dim"), text) for title, text in lines]
+    overview = [(Cell(title, style="dim"), text) for title, text in lines if text]
     screen.print(
         Panel(
             make_rich_table(Table(("", ""), overview)),
@@ -85,14 +87,7 @@ def print_plan(
     screen.print("incidents" if incidents else "no incidents", style="italic")
     if incidents:
         screen.print(make_rich_table(Table((">", ""), incidents)))
-    _print_findings(screen, [*map(str, select_findings(findings, Level.ROUTINE))])
-
-
-def _print_findings(screen: Console, lines: Sequence[str]) -> None:
-    for line in map(Text, lines):
-        line.highlight_regex("^(problem|warning)", "bold red")
-        line.highlight_regex("^note", "yellow")
-        screen.print(line, soft_wrap=True)
+    print_findings(screen, map(str, select_findings(findings, Level.ROUTINE)))
 
 
 def _describe_experiment(plan: RunPlanned, facts: PlanInfo) -> str:
@@ -125,9 +120,8 @@ def _describe_source_run(source: SourceTaskInfo) -> str:
 def _list_overview(
     plan: RunPlanned, facts: PlanInfo, method: str, packing: str, security: str, wall_time: str
 ) -> Iterator[tuple[str, str]]:
-    """Yield the title and text of each line of the plan overview."""
-    if method:
-        yield "method", method
+    """Yield the title and text of each line of the plan overview. One without text is not shown."""
+    yield "method", method
     graph = facts.topology
     yield "graph", _describe_graph(graph)
     if "partners" in graph:  # the spectral gap would be that of all edges
@@ -140,13 +134,11 @@ def _list_overview(
     if facts.unit != "image":
         cases = format_count(facts.data["cases"], facts.unit)
         yield "labels", f"of {cases}; each is judged by {facts.data['pooling']}"
-    if tests := format_test_sets(facts.data):
-        yield "tests", tests
+    yield "tests", format_test_sets(facts.data)
     if confounding := assess_site_confounding(facts.data.get("site_labels", {})):
         yield "sites", confounding.describe("is measured by the run")
     yield "model", _describe_model(facts)
-    if settings := facts.model.get("settings"):
-        yield "task", settings
+    yield "task", facts.model.get("settings", "")
     # Policies, privacy and security
     policies = ", ".join(f"{key} {policy}" for key, policy in facts.policies.items())
     yield "policies", policies
@@ -162,18 +154,15 @@ def _list_overview(
         yield "cloud", f"{cloud['use']}, every {every}, twins wait {cloud['wait']:g} s"
         if "sampled" in cloud:
             yield "sampling", f"{cloud['sampled']} of {len(facts.twins)} twins train in each round"
-    if security:
-        yield "security", security
+    yield "security", security
     if facts.attacks:
         lines = (*facts.attack_script, "mean scores are those of the other twins")
         yield "attacks", "\n".join(lines)
-    if tolerated := facts.robustness.get("tolerates"):
-        yield "robust", "\n".join(tolerated)
+    yield "robust", "\n".join(facts.robustness.get("tolerates", ()))
     # Predicted cost and execution
     predicted = facts.predicted
     assert predicted is not None
-    if "exchange" in predicted:
-        yield "exchange", predicted["exchange"]
+    yield "exchange", predicted.get("exchange", "")
     size = "of up to" if facts.secure_aggregation or "exchange" in predicted else "of"
     yield (
         "predicted",
@@ -182,10 +171,8 @@ def _list_overview(
         f" {format_bytes(predicted['message_bytes'])} ="
         f" {format_bytes(predicted['bytes'])}; incidents and losses aside",
     )
-    if wall_time:
-        yield "wall time", wall_time
-    if packing:
-        yield "on Ray", packing
+    yield "wall time", wall_time
+    yield "on Ray", packing
     device = next((twin.device for twin in facts.twins.values() if twin.device), None)
     if device:
         yield (
