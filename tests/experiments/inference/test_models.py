@@ -264,8 +264,8 @@ def test_predict_command_writes_csv_and_overwrites_only_with_force(
 ) -> None:
     model, table = run.path / "models/best/ct-01.safetensors", tmp_path / "answers.csv"
     arguments = ["predict", str(model), str(pictures), "--out", str(table)]
-    check, result, note = CliRunner().invoke(app, arguments).output.splitlines()
-    assert "could not check" in note
+    check, result, *notes = CliRunner().invoke(app, arguments).output.splitlines()
+    assert any("could not check" in note for note in notes)
     assert "3 probe images" in check
     assert result == f"table {table} (24 lines)"
     assert table.read_text().startswith("file,prediction,p(clear),p(lesion)\n")
