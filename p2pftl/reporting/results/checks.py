@@ -4,8 +4,8 @@ A check takes the `Evidence` of a run, and yields findings. One without text is 
 check, add it to `CHECKS`: as a `Rule` if it has one code and one level, and else as a function.
 
 The checks run for the plan, after the last round, and once the models are tested. The second pass
-decides the status and fills the model cards, so a problem must not depend on the test results. The
-last pass is stored in summary.json.
+decides the status, so a problem must not depend on the test results. The last pass is stored in
+summary.json, and completes the model cards.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 from p2pftl.core import codes
-from p2pftl.core.findings import Finding, Level, sort_findings
+from p2pftl.core.findings import Finding, Level, read_findings, sort_findings
 from p2pftl.core.utils.terminal_text import format_count, join_names
 from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
 from p2pftl.reporting.results.chance import describe_chance_caveat, is_beyond_chance
@@ -33,6 +33,7 @@ from p2pftl.reporting.results.evaluation.headline import (
 from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.missed_rounds import INTERRUPTIONS, describe_missed_rounds
 from p2pftl.reporting.results.privacy import describe_privacy_scope, list_noise_warnings
+from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
 from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.reporting.results.validation import AT_CHANCE, ONLY_RANKS
@@ -43,6 +44,7 @@ Check = Callable[[Evidence], Iterable[Finding]]
 _NOTE = re.compile(r"(?:(?P<twin>\S+: )?(?P<code>E\d{3}) )?(?P<text>.*)", re.DOTALL)
 _GRAVE_DATA_CODES = (codes.TOO_FEW_CLASSES, codes.SCANNER_MISMATCH, codes.IMPLAUSIBLE_HU)
 _STOPS = {"interrupted": "was interrupted", "failed": "failed"}
+_MEANS = ("weighted_mean", "push_sum")
 _LEAK = "scores are optimistic"  # E305 and E306 also stand for harmless notes
 
 
@@ -53,6 +55,15 @@ def assess(run: Evidence, observed: Iterable[Finding] = ()) -> list[Finding]:
         observed: what only the process of the run can know, such as why an actor died
     """
     return sort_findings([*observed, *(finding for check in CHECKS for finding in check(run))])
+
+
+def list_opening_findings(state: RunState) -> list[Finding]:
+    """Return the findings that a run shows before it trains, while the user can still stop it."""
+    return [
+        finding
+        for finding in assess(Evidence(state))
+        if finding.is_grave or finding.level is Level.SCRIPTED or finding.code == codes.SETTING_NOTE
+    ]
 
 
 def parse_note(note: str, code: str, level: Level, *, in_card: bool = False) -> Finding:
@@ -215,19 +226,24 @@ def _check_missed_rounds(run: Evidence) -> Iterator[Finding]:
         yield Finding(codes.MISSED_ROUNDS, Level.SCRIPTED, text)
 
 
+def _may_overwrite_gossip(run: Evidence) -> bool:
+    facts = run.facts
+    is_robust = facts.cloud is not None and facts.cloud["use"] == "robust"
+    is_plain = facts.averages_with_neighbours and facts.policies.get("aggregator") in _MEANS
+    return is_robust and is_plain and run.state.messages_lost > 0
+
+
 def _describe_lagging_twins(run: Evidence) -> str:
     """Name the twins that are present at the end, but have not made up for their missed rounds."""
     state = run.state
     hindered = {*state.missed_rounds.count_by_twin(state.rounds)}
     hindered.update(*(one["twins"] for one in run.facts.incidents if one["kind"] in INTERRUPTIONS))
-    hindered -= state.influence.gone
     need = (
         "a denser graph" if run.facts.robustness.get("stranded") else "more rounds with the others"
     )
-    lags = {twin: lag for twin, lag in state.lags.find_lags().items() if twin in hindered}
-    names = join_names(f"{twin} by about {lag:.0f}" for twin, lag in lags.items())
+    names = join_names(sorted(state.lags.find_twins_behind(hindered) - state.influence.gone))
     return names and (
-        f"the last models of some twins are behind the others: {names} of {state.rounds} rounds."
+        f"some twins missed rounds, and their last models seem to be behind the others: {names}."
         f" To catch up, they need {need}"
     )
 
@@ -322,6 +338,7 @@ CHECKS: list[Check] = [
         "no twin finished a round, so the models are untrained; raise duration",
         when=lambda run: run.state.rounds_in_time == 0 and not run.state.records.last,
     ),
+    lambda run: read_findings(run.state.plan.setting_findings if run.state.plan else ()),
     # Data and test
     *TEST_CHECKS,
     Rule(
@@ -350,6 +367,13 @@ CHECKS: list[Check] = [
     # Exchange
     Rule(codes.PARTICIPANT_LOST, Level.WARNING, _describe_lost_twins),
     _check_missed_rounds,
+    Rule(
+        codes.MISSED_ROUNDS,
+        Level.WARNING,
+        "messages were lost, so the robust cloud may have replaced newer models and undone their"
+        " training. It keeps them only if the twins have a robust aggregator too, such as nnm",
+        when=_may_overwrite_gossip,
+    ),
     Rule(
         codes.ENDS_BEHIND,
         Level.WARNING,
