@@ -14,7 +14,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 from p2pftl.core import codes
-from p2pftl.core.errors import ScenarioError
+from p2pftl.core.errors import ScenarioError, UsageError
 from p2pftl.core.params import Vector
 from p2pftl.core.plugins.user_errors import explain_user_errors
 from p2pftl.core.utils.progress import track_items
@@ -42,64 +42,103 @@ _TRAIN = "training.function"
 _TENSOR = "torch.Tensor"  # the only key of a mapping that stands for a tensor in a checkpoint
 
 
-@dataclass
 class TrainingRound:
     """The third argument of a user's `train(network, loader, round)`.
 
     Attributes:
         number: the round, counted from 1
-        total: number of rounds of the run
         twin: name of the twin that trains
         device: the device that the network is on. The batches are on the CPU.
     """
 
-    number: int
-    total: int
-    twin: str
-    device: torch.device
-    _lr: float
-    _saved: Sequence[Any]
-    _kept: Sequence[Any] | None = field(default=None, init=False)
-    _is_lr_read: bool = field(default=False, init=False)
+    def __init__(
+        self, key: TrainingKey, config: TrainingConfig, network: nn.Module, saved: OptimizerState
+    ) -> None:
+        self.number = key[2] + 1
+        self.twin = key[1]
+        self.device = next(network.parameters()).device
+        self._config = config
+        self._network = network
+        self._state = dict(saved)
+        self._kept: Sequence[Any] | None = None
+        self._read: set[str] = set()
+
+    @property
+    def total(self) -> int:
+        """The number of rounds of the run."""
+        self._read.add("total")
+        return self._config.rounds
 
     @property
     def lr(self) -> float:
         """The twin's `training.lr`."""
-        self._is_lr_read = True
-        return self._lr
+        self._read.add("lr")
+        return self._config.lr
 
     def keep(self, *objects: Any) -> None:
         """Restore objects from this twin's previous round, and save them when `train` returns.
 
-        Create all objects first, and pass them in one call, in the same order in every round.
+        Create all objects first, and pass them in one call, in the same order in every round. If
+        an optimizer is created with another rate or setting than before, the new value holds.
 
         Args:
             objects: objects with `state_dict` and `load_state_dict`, such as an optimizer and its
                 scheduler, or dictionaries of tensors, arrays, numbers and texts
 
         Raises:
-            ScenarioError: E140 for a second call, or for another number of objects than before
+            ScenarioError: E140 for a second call, another number of objects than before, or a
+                part of the network
+            UsageError: E503 if a resumed run has changed the `total` that the objects were made for
         """
+        saved = self._state.get("kept", [])
         # A scheduler that is created after its optimizer was restored would reset the rate.
-        if self._kept is not None or len(self._saved) not in (0, len(objects)):
+        if self._kept is not None or len(saved) not in (0, len(objects)):
             problem = "round.keep must be called once in each round, with the same objects"
             fix = "create all objects first, and then call round.keep(optimizer, scheduler)"
             raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
+        self._check_objects(objects)
         self._kept = objects
-        for kept, saved in zip(objects, self._saved, strict=False):
+        created = _convert_to_arrays([*map(_drop_parameters, _list_groups(objects))])
+        for kept, state in zip(objects, saved, strict=False):
             restore = kept.update if isinstance(kept, dict) else kept.load_state_dict
-            restore(_convert_to_tensors(saved))
+            restore(_convert_to_tensors(state))
+        earlier = self._state.get("created", [])
+        for group, now, before in zip(_list_groups(objects), created, earlier, strict=False):
+            changed = {key: one for key, one in now.items() if repr(one) != repr(before.get(key))}
+            group.update(_convert_to_tensors(changed))
+        self._state["created"] = created
+
+    def _check_objects(self, objects: Sequence[Any]) -> None:
+        own = {*self._network.parameters()}
+        if any(own & {*one.parameters()} for one in objects if isinstance(one, nn.Module)):
+            problem = "round.keep got the network or a part of it, which would undo each merge"
+            fix = "leave it out; to keep layers at their twin, use transfer: fedper or fedbn"
+            raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
+        if "total" in self._read and self._state.setdefault("total", self.total) != self.total:
+            problem = f"`train` keeps a schedule that it made for {self._state['total']} rounds"
+            fix = "resume with that number of rounds, or start a new run"
+            raise UsageError(codes.CANNOT_RESUME, problem, where="rounds", fix=fix)
 
     def _finish(self) -> OptimizerState:
         """Return the state for the next round, after checking that no setting was ignored."""
-        if self._lr != TrainingConfig.lr and not self._is_lr_read:
-            problem = f"the function does not read round.lr, so the rate {self._lr:g} has no effect"
+        rate = self._config.lr
+        if rate != TrainingConfig.lr and "lr" not in self._read:
+            problem = f"the function does not read round.lr, so the rate {rate:g} has no effect"
             fix = "pass round.lr to the optimizer, or leave training.lr out"
             raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
-        if self._kept is None:
-            return {"kept": self._saved}
-        states = [one if isinstance(one, dict) else one.state_dict() for one in self._kept]
-        return {"kept": _convert_to_arrays(states)}
+        if self._kept is not None:
+            states = [one if isinstance(one, dict) else one.state_dict() for one in self._kept]
+            self._state["kept"] = _convert_to_arrays(states)
+        return self._state
+
+
+def _list_groups(objects: Sequence[Any]) -> list[dict[str, Any]]:
+    """Return the parameter groups of all optimizers among `objects`."""
+    return [group for one in objects for group in getattr(one, "param_groups", ())]
+
+
+def _drop_parameters(group: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in group.items() if key != "params"}
 
 
 def train_with_function(
@@ -125,14 +164,11 @@ def train_with_function(
     assert training_config.function is not None
     seed, twin, number = key
     trained = plan.phase.trained
-    saved = state["kept"] if state else []
-    round = TrainingRound(
-        number + 1, training_config.rounds, twin, model.device, training_config.lr, saved
-    )
     batches = [rows for _, rows in iterate_batches(len(cohort), training_config, plan.phase)]
     loader = _make_loader(model, cohort, batch_sampler=_ShuffledBatches(len(cohort), batches))
     with _isolate(model, cohort, derive_seed(seed, "train", twin, number), _TRAIN):
         network = _copy_network(model, start, trained)
+        round = TrainingRound(key, training_config, network, state or {})
         loss = _read_loss(training_config.function.import_function()(network, loader, round))
         state = round._finish()
         _check_constants(model, network)

@@ -179,6 +179,33 @@ def test_each_twin_keeps_its_own_state_and_gets_a_new_network_and_order() -> Non
     assert {len(own) for own in orders.values()} == {6}
 
 
+def test_kept_optimizer_takes_a_new_rate_and_otherwise_continues_with_its_own() -> None:
+    def record(network: nn.Module, loader: Any, round: TrainingRound) -> None:
+        by_round = torch.optim.SGD(network.parameters(), 1 / round.number)
+        by_hand = torch.optim.SGD(network.parameters(), 1.0)
+        round.keep(by_round, by_hand)
+        if round.twin == "a":
+            RECORDS.append([one.param_groups[0]["lr"] for one in (by_round, by_hand)])
+        by_hand.param_groups[0]["lr"] /= 4
+
+    run_own(train=record, rounds=3)
+    assert RECORDS == [[1, 1], [1 / 2, 1 / 4], [1 / 3, 1 / 16]]
+
+
+def test_run_with_a_kept_schedule_for_all_rounds_cannot_be_extended() -> None:
+    def train_with_cosine(network: nn.Module, loader: Any, round: TrainingRound) -> None:
+        optimizer = torch.optim.SGD(network.parameters(), 0.1)
+        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, round.total)
+        round.keep(optimizer, scheduler)
+        train_one_epoch(network, loader, optimizer, scheduler)
+
+    objects = make_objects(train=train_with_cosine)
+    run = run_own(train=train_with_cosine, rounds=4)
+    with pytest.raises(P2pftlError, match="E503"):
+        p2pftl.run(run.path, **objects, rounds=8)
+    assert p2pftl.run(run.path, **objects, rounds=4).summary["digest"] == run.summary["digest"]
+
+
 def test_transfer_policy_freezes_layers_and_their_statistics_in_an_own_loop() -> None:
     def train_and_record(network: TwoInputs, loader: Any, round: TrainingRound) -> None:
         train(network, loader, round)
@@ -266,6 +293,7 @@ def keep_twice(network: nn.Module, loader: Any, round: TrainingRound) -> None:
         ({"train": keep_twice}, "E140.*once in each round"),
         ({"train": lambda network, loader, round: round.keep({"a": fail})}, "E140.*no pickle"),
         ({"train": change_body, "transfer": "head"}, "E140.*body.0.weight, which is frozen"),
+        ({"train": lambda network, loader, round: round.keep(network.head)}, "E140.*undo"),
         ({"training": {"lr": 0.3}}, "E140.*round.lr"),
         ({"evaluate": lambda *_: 0.5}, "E140.*returns a float"),
         ({"evaluate": lambda *_: {"mae": 1, "loss": 2}}, "E140.*mae and loss"),
