@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, default_collate
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, UsageError
@@ -165,7 +165,9 @@ def train_with_function(
     seed, twin, number = key
     trained = plan.phase.trained
     batches = [rows for _, rows in iterate_batches(len(cohort), training_config, plan.phase)]
-    loader = _make_loader(model, cohort, batch_sampler=_ShuffledBatches(len(cohort), batches))
+    dataset, collate_fn = _get_dataset(model, cohort)
+    sampler = _ShuffledBatches(len(cohort), batches, training_config.batch)
+    loader = _RoundLoader(dataset, batch_sampler=sampler, collate_fn=collate_fn)
     with _isolate(model, cohort, derive_seed(seed, "train", twin, number), _TRAIN):
         network = _copy_network(model, start, trained)
         round = TrainingRound(key, training_config, network, state or {})
@@ -198,7 +200,8 @@ def evaluate_with_function(
     """
     with _isolate(model, cohort, 0, "task.evaluate"), torch.no_grad():
         network = _copy_network(model, vector, ())
-        return function(network, _make_loader(model, cohort, batch_size=batch))
+        dataset, collate_fn = _get_dataset(model, cohort)
+        return function(network, DataLoader(dataset, batch, collate_fn=collate_fn))
 
 
 @contextmanager
@@ -260,6 +263,7 @@ class _ShuffledBatches:
 
     count: int
     batches: Sequence[slice]
+    batch_size: int
 
     def __len__(self) -> int:
         return len(self.batches)
@@ -269,6 +273,20 @@ class _ShuffledBatches:
             if rows.start == 0:
                 order = torch.randperm(self.count).tolist()
             yield order[rows]
+
+
+class _RoundLoader(DataLoader[Any]):
+    """A loader with a batch sampler that still tells its `batch_size`, as training code expects."""
+
+    batch_sampler: _ShuffledBatches
+
+    @property
+    def batch_size(self) -> int:
+        return self.batch_sampler.batch_size
+
+    @batch_size.setter
+    def batch_size(self, size: int | None) -> None:
+        """Ignore the None that `DataLoader` assigns."""
 
 
 @dataclass(frozen=True)
@@ -288,10 +306,11 @@ class _ReadImages(Dataset[tuple[Tensor, Tensor]]):
         return inputs[0].cpu(), target.float() if target.is_floating_point() else target
 
 
-def _make_loader(model: FlatModule, cohort: Cohort, **options: Any) -> DataLoader[Any]:
+def _get_dataset(model: FlatModule, cohort: Cohort) -> tuple[Dataset[Any], Any]:
+    """Return the items of a cohort as a dataset, and the function that collates them."""
     if isinstance(cohort, DatasetCohort):
-        return DataLoader(cohort.dataset, collate_fn=cohort.collate_fn, **options)
-    return DataLoader(_ReadImages(cohort, model), **options)
+        return cohort.dataset, cohort.collate_fn
+    return _ReadImages(cohort, model), default_collate
 
 
 def _convert_to_arrays(state: object) -> Any:

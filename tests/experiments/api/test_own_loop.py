@@ -164,6 +164,7 @@ def test_each_twin_keeps_its_own_state_and_gets_a_new_network_and_order() -> Non
         state["total"] += round.number
         assert not hasattr(network, "mark")
         network.mark = round.twin
+        assert loader.batch_size == 5
         rows = torch.cat([target for _, _, target in loader]).tolist()
         RECORDS.append((round.twin, round.number, state["calls"], int(state["total"]), rows))
 
