@@ -268,7 +268,7 @@ def test_settings_that_need_the_built_in_loop_are_refused(settings: dict[str, An
 
 
 def fail(*arguments: object) -> None:
-    raise FileNotFoundError(2, "No such file", "Jane Doe.dcm")
+    raise KeyError("Jane " + "Doe")
 
 
 def change_body(network: TwoInputs, loader: Any, round: TrainingRound) -> None:
@@ -288,7 +288,7 @@ def keep_twice(network: nn.Module, loader: Any, round: TrainingRound) -> None:
         ({"monitor": None}, "monitor"),
         ({"model": "compact"}, "E128.*own network"),
         ({"method": "gossip_lda"}, "E128"),
-        ({"train": fail}, r"E140 .*training.function: FileNotFoundError at test_own_loop.py:\d+"),
+        ({"train": fail}, r"E140 .*training.function: KeyError at test_own_loop.py:\d+"),
         ({"evaluate": fail}, "E140 .*task.evaluate"),
         ({"train": lambda network, loader, round: network}, "E140.*returns a TwoInputs"),
         ({"train": keep_twice}, "E140.*once in each round"),
@@ -305,6 +305,8 @@ def test_mistake_in_own_functions_gets_one_error(changes: dict[str, Any], error:
     with pytest.raises(P2pftlError, match=error) as raised:
         run_own(**changes)
     assert "Doe" not in str(raised.value)
+    for file in Path().rglob("*"):
+        assert file.is_dir() or b"Jane Doe" not in file.read_bytes()
 
 
 def test_diverged_own_training_is_rejected_and_does_not_reach_the_neighbours() -> None:
