@@ -115,8 +115,7 @@ def collect_twin_predictions(
 def estimate_own_site_score(plan: Plan, name: str, models: ModelSource) -> Estimate | None:
     """Return the leading metric of a twin's last model on the test patients of its own site.
 
-    Returns None for tasks without a network, and for classifiers, whose metric is computed from
-    their collected predictions.
+    Returns None for classifiers, whose metric is computed from their collected predictions.
     """
     split = "test" if plan.scenario.runs_at_live_site else "own_test"
     return _estimate_twin_score(plan, name, models, split)
@@ -136,14 +135,25 @@ def _estimate_common_score(
 def _estimate_twin_score(plan: Plan, name: str, models: ModelSource, split: str) -> Estimate | None:
     task = plan.scenario.task
     samples = getattr(plan.shards[name], split)
-    if task.is_classifier or not (samples and isinstance(task, NetworkTask)):
+    if task.is_classifier or not samples:
         return None
+    if not (isinstance(task, NetworkTask) and (task.has_estimates or task.answer_kind == "boxes")):
+        read = partial(_read_score, task.metrics.leading.key, split, plan.last_round)
+        return models.query_models(name, ModelQuery(read, False))[0]
     listed = plan.list_cases(samples)
     cases = PredictedCases(
         np.empty(0), stack_targets(listed), number_patients(listed), plan.catalogue.classes
     )
     query = ModelQuery(partial(_estimate_leading_metric, cases, split, plan.last_round), False)
     return models.query_models(name, query)[0]
+
+
+def _read_score(
+    key: str, split: str, round: int, task: Any, vector: Vector, data: CurrentData
+) -> Estimate | None:
+    """Return a metric without an interval, for a task that gives no results by patient."""
+    value = task.score(vector, split, data, round).get(key)
+    return Estimate(value, np.zeros(1), 0) if value is not None and np.isfinite(value) else None
 
 
 def _estimate_leading_metric(
@@ -163,9 +173,6 @@ def _estimate_leading_metric(
         boxes = task.detect(vector, cohort)
         thresholds = np.zeros(len(cohort))
         return ScoredDetections(boxes, cohort, cases.patients, thresholds).score()[key]
-    if not policy.has_estimates:  # no per-patient results, hence no interval
-        value = task.score(vector, split, data, round).get(key)
-        return Estimate(value, np.zeros(1), 0) if value is not None and np.isfinite(value) else None
     network = task.make_predictor(vector, round)
     if policy.choose_pooling(None):
         results = pool_outputs(compute_image_predictions(network, cohort), cohort).double().numpy()

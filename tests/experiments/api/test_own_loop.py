@@ -220,6 +220,17 @@ def test_transfer_policy_freezes_layers_and_their_statistics_in_an_own_loop() ->
     assert not torch.cat(RECORDS).any()
 
 
+def test_sites_with_own_test_sets_are_scored_within_sites() -> None:
+    def count_items(network: nn.Module, loader: Any) -> dict[str, int]:
+        return {"items": len(loader.dataset)}
+
+    test = {name: make_rows(10, size + 2) for name, size in SIZES.items()}
+    run = run_own(test=test, evaluate=count_items, monitor={"items": "max"})
+    assert run.headline.value == 10
+    assert run.summary["mean"]["items"] == 30
+    assert "E832" not in {finding.code for finding in run.findings}
+
+
 def test_network_of_a_custom_task_keeps_its_default_number_of_outputs() -> None:
     data = p2pftl.Data(make_rows(90, 1), labels=[0, 1, 2] * 30)
     section = {"use": data, "split": "dirichlet"}
