@@ -226,6 +226,15 @@ def _check_missed_rounds(run: Evidence) -> Iterator[Finding]:
         yield Finding(codes.MISSED_ROUNDS, Level.SCRIPTED, text)
 
 
+def _describe_undefined_scores(run: Evidence) -> str:
+    metric = run.state.metrics.leading
+    key = metric.tested_key
+    rows = run.state.honest_twin_statuses
+    names = [row.name for row in rows if row.metrics.get("test", {}).get(key, 0) is None]
+    problem = f"the test {key} of {abbreviate_names(names)} is undefined or not finite"
+    return f"{problem}, so the result leaves it out" if names else ""
+
+
 def _may_overwrite_gossip(run: Evidence) -> bool:
     facts = run.facts
     is_robust = facts.cloud is not None and facts.cloud["use"] == "robust"
@@ -364,6 +373,7 @@ CHECKS: list[Check] = [
         "false positives are per image, so a whole scan has many times more",
         when=lambda run: run.get_result("detector") and "by_scan" not in run.get_result("detector"),
     ),
+    Rule(codes.UNDEFINED_SCORE, Level.WARNING, _describe_undefined_scores),
     # Exchange
     Rule(codes.PARTICIPANT_LOST, Level.WARNING, _describe_lost_twins),
     _check_missed_rounds,

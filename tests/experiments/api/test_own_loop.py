@@ -231,6 +231,19 @@ def test_sites_with_own_test_sets_are_scored_within_sites() -> None:
     assert "E832" not in {finding.code for finding in run.findings}
 
 
+def test_twin_with_an_infinite_score_is_named_in_a_warning() -> None:
+    def mark(network: TwoInputs, loader: Any, round: TrainingRound) -> None:
+        network.head.bias.data.fill_(round.twin == "b")
+
+    def invert(network: TwoInputs, loader: Any) -> dict[str, Tensor]:
+        return {"mae": 1 / (1 - network.head.bias)}
+
+    run = run_own(train=mark, evaluate=invert, method="local")
+    (finding,) = [one for one in run.findings if one.code == "E844"]
+    assert finding.is_grave
+    assert " b " in finding.text
+
+
 def test_network_of_a_custom_task_keeps_its_default_number_of_outputs() -> None:
     data = p2pftl.Data(make_rows(90, 1), labels=[0, 1, 2] * 30)
     section = {"use": data, "split": "dirichlet"}
