@@ -130,7 +130,7 @@ def trace_structure(
 
     Args:
         example: input with at least two samples, on the CPU. With None, the module is not run, and
-            is assumed to use its layers in the order in which it registers them.
+            is assumed to use its modules in the order of `layers`, or else of their registration.
         layers: names of the modules that the layer groups begin with, input first; the last is the
             head. Empty: at most `MAX_GROUPS` of about the same number of layers, and the head is
             the last layer that gets a gradient.
@@ -139,7 +139,9 @@ def trace_structure(
         ScenarioError: E118 if `layers` does not fit, or the network cannot be trained this way
         Exception: whatever a forward or a backward pass raises
     """
-    trace = _assume_trace(module) if example is None else _trace_module(module, example, select)
+    trace = (
+        _assume_trace(module, layers) if example is None else _trace_module(module, example, select)
+    )
     kinds = _list_kinds(module, trace.changed, trace.fixed_modes, BATCH_NORMS)
     cuts = _cut_layers(module, trace, layers)
     positions = {name: trace.tensor_positions[name] for name in kinds}
@@ -260,9 +262,14 @@ class _Trace:
     fixed_modes: Mapping[str, bool]
 
 
-def _assume_trace(module: nn.Module) -> _Trace:
+def _assume_trace(module: nn.Module, layers: Sequence[str]) -> _Trace:
     """Return the trace of a pass that uses all layers in order and changes all saved buffers."""
-    positions = {path: position for position, (path, _) in enumerate(module.named_modules())}
+    ranks = {}
+    rank = -1
+    for path, _ in module.named_modules():  # a module follows the last named layer before it
+        rank = layers.index(path) if path in layers else rank
+        ranks[path] = rank
+    positions = {path: k for k, path in enumerate(sorted(ranks, key=ranks.__getitem__))}
     parameters = dict(module.named_parameters())
     buffers = dict(module.named_buffers())
     saved = module.state_dict().keys() & buffers.keys()

@@ -244,6 +244,18 @@ def test_twin_with_an_infinite_score_is_named_in_a_warning() -> None:
     assert " b " in finding.text
 
 
+def test_layers_name_the_head_of_a_network_that_registers_it_first() -> None:
+    def build() -> nn.Module:
+        network = TwoInputs()
+        body = network.body
+        del network.body
+        network.body = body
+        return network
+
+    run = run_own(model={"use": build, "layers": ["body", "head"]}, transfer="head")
+    assert run.twin("a").card["head_tensors"] == ["head.weight", "head.bias"]
+
+
 def test_network_of_a_custom_task_keeps_its_default_number_of_outputs() -> None:
     data = p2pftl.Data(make_rows(90, 1), labels=[0, 1, 2] * 30)
     section = {"use": data, "split": "dirichlet"}
