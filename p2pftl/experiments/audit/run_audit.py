@@ -132,9 +132,9 @@ def _read_candidates(plan: Plan) -> Iterator[tuple[str, CandidatePatients]]:
             continue
         samples = (*shard.train, *shard.validation)
         task = factory.build_task(name, {"train": factory.read_samples(name, samples)})
-        if not isinstance(task, Learner):
+        if not isinstance(task, Learner) or plan.scenario.training.function:
             problem = "the task has no per-image loss, which the audit needs"
-            fix = "derive the task from NetworkTask"
+            fix = "use p2pftl's training loop, with a task that derives from NetworkTask"
             raise UsageError(codes.AUDIT_UNSUPPORTED_TASK, problem, where="task", fix=fix)
         patients = group_privacy_units(samples, "patient")
         is_member = np.array([rows[0] < len(shard.train) for rows in patients])

@@ -15,10 +15,12 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LinearLR
 from torch.utils.data import DataLoader, TensorDataset
+from typer.testing import CliRunner
 
 import p2pftl
 from p2pftl.errors import P2pftlError
 from p2pftl.policies import TrainingRound
+from tests.support.cli.app import app
 from tests.support.experiments.api import Net, make_sites
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "projects"
@@ -380,6 +382,9 @@ def test_table_example_runs_from_its_scenario_file_and_writes_a_report() -> None
     run = p2pftl.run(EXAMPLES / "table.yaml", quiet=True)
     assert run.headline.value < 0.6  # the mean of all rows is wrong by 2.2
     assert "mae" in (run.path / "report.html").read_text()
+    audit = CliRunner().invoke(app, ["audit", str(run.path), "--trust"])
+    assert audit.exit_code == 2
+    assert "E632" in audit.output
 
 
 @pytest.mark.slow_after_first
