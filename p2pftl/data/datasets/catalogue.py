@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
+from torch.utils.data import default_collate
+
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, Sample
@@ -44,6 +46,7 @@ def list_datasets(datasets: Sequence[SiteDataset], *, is_classified: bool) -> Ca
         DataError: E3xx
     """
     _check_sites(datasets)
+    _check_collate_functions(datasets)
     if is_classified:
         for one in datasets:
             _check_classified_items(one, datasets[0])
@@ -92,6 +95,18 @@ def _check_sites(datasets: Sequence[SiteDataset]) -> None:
             problem = f"`{argument}` does not have the same sites as `data`"
             fix = "use the same keys for both; only a test set may be common to all sites"
             raise DataError(codes.SCANNER_MISMATCH, problem, where=argument, fix=fix)
+
+
+def _check_collate_functions(datasets: Sequence[SiteDataset]) -> None:
+    """Check that held-out sets name a collate function if the training data have their own.
+
+    Those sets need a function that pads or normalises, but not one that augments.
+    """
+    for one in datasets:
+        if one.given_collate_fn is None and datasets[0].collate_fn is not default_collate:
+            problem = "`data` has a collate_fn, but this dataset does not say whether it needs one"
+            fix = "pass a DataLoader, or p2pftl.Data(dataset, collate_fn=...)"
+            raise DataError(codes.DATA_NOT_FOUND, problem, where=one.name, fix=fix)
 
 
 def _check_classified_items(dataset: SiteDataset, first: SiteDataset) -> None:

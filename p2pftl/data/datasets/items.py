@@ -12,7 +12,7 @@ from torch import Tensor
 from xxhash import xxh3_128
 
 MAX_CLASSES = 1000
-MIN_COPY_VALUES = 256  # smaller inputs, such as rows of a table, can be equal by chance
+MIN_COPY_VALUES = 256  # smaller inputs can be equal by chance, unless they hold fractions
 
 
 class ItemFacts(NamedTuple):
@@ -58,15 +58,26 @@ def inspect_item(item: object, batch: object) -> ItemFacts:
     if pair is None or not pair[0].numel():
         return ItemFacts(hash_content(batch))
     inputs, targets = pair
-    is_class = targets.numel() == 1 and targets.item() in range(MAX_CLASSES)
+    is_distinctive = inputs.numel() >= MIN_COPY_VALUES or inputs.frac().count_nonzero() >= 3
     return ItemFacts(
         hash_content(batch),
-        hash_content(pair) if inputs.numel() >= MIN_COPY_VALUES else b"",
-        int(targets) if is_class else None,
+        hash_content(pair) if is_distinctive else b"",
+        _find_label(item, targets),
         _find_patient(item),
         tuple(inputs.shape[1:]),
         *map(float, inputs.aminmax()),
     )
+
+
+def _find_label(item: object, targets: Tensor) -> int | None:
+    """Return the class index of a collated item, or its own if `collate_fn` has made it one-hot."""
+    label: Any = targets
+    match item:
+        case [_, own, *_] | {"label": own} if targets.numel() > 1:
+            label = own
+    is_single = math.prod(getattr(label, "shape", ())) == 1
+    value = label.item() if is_single and hasattr(label, "item") else label
+    return int(value) if isinstance(value, int | float) and value in range(MAX_CLASSES) else None
 
 
 def _find_patient(item: object) -> str:

@@ -67,13 +67,14 @@ class SiteDataset:
     Attributes:
         argument: "data", "validation" or "test"
         site: name of its site, or "" if one dataset was given for all sites
+        given_collate_fn: the function of its `DataLoader` or `Data`, or None if it has none
         labels, patients: see `Data`. Empty if they were not given.
     """
 
     argument: str
     site: str
     dataset: Any
-    collate_fn: Callable[[list[Any]], Any]
+    given_collate_fn: Callable[[list[Any]], Any] | None
     labels: Sequence[int]
     patients: Sequence[str]
 
@@ -81,6 +82,11 @@ class SiteDataset:
     def name(self) -> str:
         """The dataset as the caller would write it, such as "data['north']" or "test"."""
         return _name_dataset(self.argument, self.site)
+
+    @property
+    def collate_fn(self) -> Callable[[list[Any]], Any]:
+        """The function that joins items into a batch."""
+        return self.given_collate_fn or default_collate
 
     @cached_property
     def generators(self) -> Generators:
@@ -167,7 +173,7 @@ def open_datasets(value: object, argument: str) -> list[SiteDataset]:
     ]
     if any(one.collate_fn != opened[0].collate_fn for one in opened):
         problem = "the sites have different collate functions, but a batch may mix their items"
-        fix = "give all sites the same collate_fn, and move what differs into the datasets"
+        fix = "give all sites one and the same function, and move what differs into the datasets"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=argument, fix=fix)
     return opened
 
@@ -195,7 +201,7 @@ def _open_dataset(value: object, argument: str, site: str) -> SiteDataset:
         raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
     patients = _list_column(data.patients, len(dataset), f"the patients of {where}")
     indices = [*map(int, labels)]
-    return SiteDataset(argument, site, dataset, collate_fn or default_collate, indices, patients)
+    return SiteDataset(argument, site, dataset, collate_fn, indices, patients)
 
 
 def _check_sampler(loader: DataLoader[Any], where: str) -> None:

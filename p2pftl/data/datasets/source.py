@@ -89,7 +89,10 @@ class UserDatasets(DataSource):
         return replace(self, is_classified=scenario.task.is_classifier)
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
-        """Yield the scripted changes of images and labels, which need p2pftl's own readers."""
+        """Yield folds beside a test set, and scripted changes of the images and labels."""
+        if scenario.data.folds and self.build_test:
+            problem = "cross-validation would train on the items of the given test set"
+            yield Conflict("data.folds", problem, "leave out either the folds or the test set")
         for name, twin in scenario.twins.items():
             if twin.rescan and (twin.kernel or twin.dose != 1 or twin.hu_offset):
                 fix = "change the items in that site's dataset, and add rescan: false"

@@ -10,8 +10,6 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.given_objects import list_given_objects
 from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.logs import notices, show_notices
@@ -76,9 +74,6 @@ def compare(
     from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
     from p2pftl.scenario.load import load_scenario
 
-    if test is not None and folds is not None:
-        problem = "cross-validation would train on the images of `test`"
-        raise UsageError(codes.INVALID_OPTIONS, problem, fix="pass either `test` or `folds`")
     if methods is None and scenario is None and "variants" not in settings:
         methods = DEFAULT_METHODS
     source = scenario if isinstance(scenario, Mapping | None) else Path(scenario).expanduser()

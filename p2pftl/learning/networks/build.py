@@ -170,7 +170,9 @@ class NetworkBuilder:
         inputs = noise.example
         normalise = None
         if self.spec.item_shape is not None:
-            advice = "they are the items of the datasets, unchanged"
+            advice = (
+                "they are the datasets' inputs as float32; for other types pass train and evaluate"
+            )
         else:
             normalise = choose_normalisation(self.spec, module)
             inputs = normalise(inputs)

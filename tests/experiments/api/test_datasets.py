@@ -252,6 +252,36 @@ def test_repeated_items_stay_together_and_copies_at_another_site_are_a_warning()
     assert finding.level.name == "WARNING"
 
 
+def test_rows_of_a_table_that_are_also_tested_are_a_warning_unless_equal_by_chance() -> None:
+    measured = torch.randn(40, 6, generator=torch.Generator())
+    labels = torch.arange(40) % 2
+    for rows, count in ((measured, 1), ((measured > 0).float(), 0)):
+        run = train(model=Recording(6), data=(rows, labels), test=(rows, labels), topology=RING)
+        assert len(list_findings(run, "E305")) == count
+
+
+def mix_up(items: list[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
+    inputs, labels = default_collate(items)
+    targets = nn.functional.one_hot(labels, 2).float()
+    share = torch.rand(())
+    return inputs.lerp(inputs.flip(0), share), targets.lerp(targets.flip(0), share)
+
+
+def test_held_out_sets_must_say_whether_they_need_the_collate_function_of_the_data() -> None:
+    arguments = {"model": Recording(), "topology": {"twins": 2}}
+    data = p2pftl.Data(draw(0, count=40), collate_fn=mix_up)
+    with pytest.raises(P2pftlError, match=r"E301 test: .*collate_fn"):
+        train(**arguments, data=data, test=draw(1))
+    run = train(**arguments, data=data, test=DataLoader(TensorDataset(*draw(1))))
+    assert run.summary["status"] == "done"
+    assert ((torch.cat(SEEN) * 255).frac() > 0.01).any()  # the inputs have 256 levels
+
+
+def test_folds_are_refused_beside_a_given_test_set() -> None:
+    with pytest.raises(P2pftlError, match=r"E128.*cross-validation"):
+        p2pftl.compare(model=Net, data=make_sites(), test=draw(5), folds=2)
+
+
 def test_gossip_lda_computes_the_frozen_features_of_each_item_once() -> None:
     class Counting(Recording):
         def forward(self, inputs: Tensor) -> Tensor:
