@@ -7,6 +7,7 @@ from torchvision.transforms import v2
 
 import p2pftl
 
+ROUNDS = 6
 AUGMENT = v2.Compose([v2.RandomHorizontalFlip(), v2.RandomAffine(10, translate=(0.1, 0.1))])
 
 
@@ -59,7 +60,7 @@ def train_one_epoch(network, loader, optimizer, device):
 
 def train(network, loader, round):
     optimizer = torch.optim.AdamW(network.parameters(), lr=0.01)
-    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, round.total)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, ROUNDS)
     round.keep(optimizer, scheduler)  # both continue where this twin's last round ended
     loss = train_one_epoch(network, loader, optimizer, round.device)
     scheduler.step()
@@ -75,4 +76,4 @@ def make_sites(count, first_seed, transform=None):
 if __name__ == "__main__":
     held_out = {"validation": make_sites(40, 10), "test": make_sites(60, 20)}
     data = make_sites(120, 0, AUGMENT)
-    run = p2pftl.run(model=Net, data=data, **held_out, train=train, rounds=6, seed=1)
+    run = p2pftl.run(model=Net, data=data, **held_out, train=train, rounds=ROUNDS, seed=1)

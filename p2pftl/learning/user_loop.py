@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, default_collate
 
 from p2pftl.core import codes
-from p2pftl.core.errors import ScenarioError, UsageError
+from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import Vector
 from p2pftl.core.plugins.user_errors import explain_user_errors
 from p2pftl.core.utils.progress import track_items
@@ -52,28 +52,22 @@ class TrainingRound:
     """
 
     def __init__(
-        self, key: TrainingKey, config: TrainingConfig, network: nn.Module, saved: OptimizerState
+        self, key: TrainingKey, lr: float, network: nn.Module, saved: OptimizerState
     ) -> None:
         self.number = key[2] + 1
         self.twin = key[1]
         self.device = next(network.parameters()).device
-        self._config = config
+        self._lr = lr
         self._network = network
         self._state = dict(saved)
         self._kept: Sequence[Any] | None = None
-        self._read: set[str] = set()
-
-    @property
-    def total(self) -> int:
-        """The number of rounds of the run."""
-        self._read.add("total")
-        return self._config.rounds
+        self._is_lr_read = False
 
     @property
     def lr(self) -> float:
         """The twin's `training.lr`."""
-        self._read.add("lr")
-        return self._config.lr
+        self._is_lr_read = True
+        return self._lr
 
     def keep(self, *objects: Any) -> None:
         """Restore objects from this twin's previous round, and save them when `train` returns.
@@ -88,7 +82,6 @@ class TrainingRound:
         Raises:
             ScenarioError: E140 for a second call, another number of objects than before, or a
                 part of the network
-            UsageError: E503 if a resumed run has changed the `total` that the objects were made for
         """
         saved = self._state.get("kept", [])
         # A scheduler that is created after its optimizer was restored would reset the rate.
@@ -96,7 +89,7 @@ class TrainingRound:
             problem = "round.keep must be called once in each round, with the same objects"
             fix = "create all objects first, and then call round.keep(optimizer, scheduler)"
             raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
-        self._check_objects(objects)
+        self._refuse_network(objects)
         self._kept = objects
         created = _convert_to_arrays([*map(_drop_parameters, _list_groups(objects))])
         for kept, state in zip(objects, saved, strict=False):
@@ -108,21 +101,17 @@ class TrainingRound:
             group.update(_convert_to_tensors(changed))
         self._state["created"] = created
 
-    def _check_objects(self, objects: Sequence[Any]) -> None:
+    def _refuse_network(self, objects: Sequence[Any]) -> None:
         own = {*self._network.parameters()}
         if any(own & {*one.parameters()} for one in objects if isinstance(one, nn.Module)):
             problem = "round.keep got the network or a part of it, which would undo each merge"
             fix = "leave it out; to keep layers at their twin, use transfer: fedper or fedbn"
             raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
-        if "total" in self._read and self._state.setdefault("total", self.total) != self.total:
-            problem = f"`train` keeps a schedule that it made for {self._state['total']} rounds"
-            fix = "resume with that number of rounds, or start a new run"
-            raise UsageError(codes.CANNOT_RESUME, problem, where="rounds", fix=fix)
 
     def _finish(self) -> OptimizerState:
         """Return the state for the next round, after checking that no setting was ignored."""
-        rate = self._config.lr
-        if rate != TrainingConfig.lr and "lr" not in self._read:
+        rate = self._lr
+        if rate != TrainingConfig.lr and not self._is_lr_read:
             problem = f"the function does not read round.lr, so the rate {rate:g} has no effect"
             fix = "pass round.lr to the optimizer, or leave training.lr out"
             raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
@@ -170,7 +159,7 @@ def train_with_function(
     loader = _RoundLoader(dataset, batch_sampler=sampler, collate_fn=collate_fn)
     with _isolate(model, cohort, derive_seed(seed, "train", twin, number), _TRAIN):
         network = _copy_network(model, start, trained)
-        round = TrainingRound(key, training_config, network, state or {})
+        round = TrainingRound(key, training_config.lr, network, state or {})
         loss = _read_loss(training_config.function.import_function()(network, loader, round))
         state = round._finish()
         _check_constants(model, network)

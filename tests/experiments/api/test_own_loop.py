@@ -195,20 +195,6 @@ def test_kept_optimizer_takes_a_new_rate_and_otherwise_continues_with_its_own() 
     assert RECORDS == [[1, 1], [1 / 2, 1 / 4], [1 / 3, 1 / 16]]
 
 
-def test_run_with_a_kept_schedule_for_all_rounds_cannot_be_extended() -> None:
-    def train_with_cosine(network: nn.Module, loader: Any, round: TrainingRound) -> None:
-        optimizer = torch.optim.SGD(network.parameters(), 0.1)
-        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, round.total)
-        round.keep(optimizer, scheduler)
-        train_one_epoch(network, loader, optimizer, scheduler)
-
-    objects = make_objects(train=train_with_cosine)
-    run = run_own(train=train_with_cosine, rounds=4)
-    with pytest.raises(P2pftlError, match="E503"):
-        p2pftl.run(run.path, **objects, rounds=8)
-    assert p2pftl.run(run.path, **objects, rounds=4).summary["digest"] == run.summary["digest"]
-
-
 def test_transfer_policy_freezes_layers_and_their_statistics_in_an_own_loop() -> None:
     def train_and_record(network: TwoInputs, loader: Any, round: TrainingRound) -> None:
         train(network, loader, round)
