@@ -5,7 +5,8 @@ from __future__ import annotations
 import difflib
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 
 from p2pftl.core import codes
 
@@ -45,6 +46,16 @@ def _rebuild_error(
     kind: type[P2pftlError], code: str, problem: str, where: str, fix: str
 ) -> P2pftlError:
     return kind(code, problem, where=where, fix=fix)
+
+
+@contextmanager
+def relocate_errors(relocate: Callable[[str], str]) -> Iterator[None]:
+    """Replace the place `where` of a `P2pftlError` in this context by `relocate(where)`."""
+    try:
+        yield
+    except P2pftlError as error:
+        error.where = relocate(error.where)
+        raise
 
 
 class ScenarioError(P2pftlError):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from typing import Annotated, Literal
 
 from annotated_types import Ge, Gt, Interval, Le
@@ -118,6 +118,6 @@ class TwinScanner(AcquisitionSettings):
 
     def resolve(self, kernels: Mapping[str, Kernel]) -> AcquisitionSettings:
         """Return the settings of the simulated scanner, with defaults for those not given."""
-        given = {name: value for name, value in vars(self).items() if value is not None}
-        del given["rescan"]
+        names = (item.name for item in fields(AcquisitionSettings))
+        given = {name: value for name in names if (value := getattr(self, name)) is not None}
         return AcquisitionSettings(**given | {"kernels": kernels})

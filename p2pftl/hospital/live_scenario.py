@@ -36,6 +36,7 @@ from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.rescans import list_given_keys
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario, dump_yaml
+from p2pftl.scenario.twin_section import COMPUTE_KEYS
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.links import Link
 from p2pftl.topology.uplink import Uplinks
@@ -241,6 +242,13 @@ def _find_unsupported_settings(scenario: Scenario) -> Iterator[tuple[str, str, s
         yield "stop", problem, "set stop: null"
     if scenario.duration:
         yield "duration", "live sites share no virtual clock", "set duration: null"
+    for name, twin in scenario.twins.items():
+        for key in (key for key in COMPUTE_KEYS if getattr(twin, key)):
+            problem = "a twin can have its own training settings or network only in a simulation"
+            yield f"twins.{name}.{key}", problem, "leave it out"
+    if scenario.public_predictions:
+        problem = "predictions on public images are exchanged only in a simulation"
+        yield "knowledge", problem, "choose another method"
     if scenario.source:
         problem = (
             "a rehearsal (a trial of live mode on one machine) has no earlier experiment to "

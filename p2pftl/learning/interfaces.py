@@ -28,12 +28,14 @@ class RoundWorkload:
             training. The update filter rejects a twin that claims more samples than the data source
             lists for it.
         receive_only: whether the twin only receives updates and sends none
+        distilled_samples: number of further images that are processed if the twin has teachers
     """
 
     shared: tuple[str, ...]
     samples: int
     available_samples: int
     receive_only: bool = False
+    distilled_samples: int = 0
 
 
 @dataclass(frozen=True)

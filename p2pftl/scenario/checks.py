@@ -103,6 +103,31 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
     yield from _caused_by("topology", find_aggregator_conflicts(scenario, topology))
     yield from _check_twin_names(scenario, topology.names)
     yield from _check_incidents(scenario, topology, text)
+    for name in scenario.own_models:
+        yield from _check_own_model(scenario, name, text)
+
+
+def _check_own_model(scenario: Scenario, name: str, text: Mapping[str, Any]) -> Iterator[Conflict]:
+    """Yield the conflicts of a twin's own network, given that the common one has none."""
+    path = ("twins", name, "model")
+    own = scenario.for_twin(name)
+    if scenario.pooled:
+        problem = "pooled training has a single network, but the twins have unlike networks"
+        yield Conflict(path, problem, "compare with method: local, or name one network in `model`")
+        return
+    if scenario.exchanges_models and not scenario.public_predictions:
+        problem = "this method exchanges parameters, so all twins need the same network"
+        yield Conflict(path, problem, "use method: fedmd, which exchanges predictions")
+    if scenario.source or scenario.transfer_baseline:
+        problem = "`source` and `transfer_baseline` need the same network at all twins"
+        yield Conflict(path, problem, "remove those keys, and give each network its `weights`")
+    if own.model.covariates != scenario.model.covariates:
+        yield Conflict(
+            path, "all networks must have the same covariates", "repeat those of `model`"
+        )
+    for conflict in find_conflicts(own, text):
+        section, *keys = conflict.parts
+        yield conflict._replace(path=(*path, *keys) if section == "model" else path)
 
 
 def _caused_by(key: str, conflicts: Iterable[Conflict]) -> Iterator[Conflict]:
@@ -257,7 +282,7 @@ def read_setting(scenario: Scenario, key: str) -> tuple[Any, Any]:
     name = ""
     for name in key.split("."):
         owner = value
-        value = getattr(value, name, None)
+        value = value.get(name) if isinstance(value, dict) else getattr(value, name, None)
     item = next((item for item in fields(owner) if item.name == name), None) if owner else None
     if item is None or not item.metadata.get("key", True):
         return None, None

@@ -13,8 +13,10 @@ from p2pftl.core.params import ParameterLayout, count_elements
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.learning.lda.key_slices import PASSES
+from p2pftl.learning.transfer import TrainingPlan
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.scenario.federation import SAMPLED_ROUNDS, Federation
+from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.graph import CLOUD, Graph
 from p2pftl.twin.client_sampling import ClientSampling
 from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
@@ -215,6 +217,7 @@ def measure_message_size(
     """Return the total size and the header size of a last-round message, in bytes."""
     settings = federation.settings
     training_plan = federation.transfer.plan(federation.scenario.rounds - 1, layout)
+    layout = settings.get_message_layout(layout)
     shared = layout.ranges(training_plan.shared)
     codec = settings.codec if settings.secure_aggregation else settings.codecs[kind]
     payload = codec.encode(np.zeros(count_elements(shared), np.float32))
@@ -268,13 +271,21 @@ def predict_training_time(
     federation: Federation, layout: ParameterLayout, name: str, round: int, images: int
 ) -> float:
     """Estimate the time that a twin trains on `images` images in `round`, in virtual seconds."""
-    training_plan = federation.transfer.plan(round, layout)
-    samples = samples_seen(federation.scenario.training, training_plan, images)
-    if has_extra_parameters(federation.scenario.knowledge):
-        samples = federation.scenario.knowledge.equivalent_samples(samples, images)
+    scenario = federation.scenario.for_twin(name)
+    samples = count_processed_images(scenario, federation.transfer.plan(round, layout), images)
     settings = federation.settings
     seconds = samples * settings.seconds_per_sample * settings.relative_training_cost(teachers=0)
     return seconds / federation.scanners[name].speed
+
+
+def count_processed_images(scenario: Scenario, plan: TrainingPlan, images: int) -> int:
+    """Count the work of one round on `images` own images, in images of plain training."""
+    samples = samples_seen(scenario.training, plan, images)
+    if has_extra_parameters(scenario.knowledge):
+        samples = scenario.knowledge.equivalent_samples(samples, images)
+    if policy := scenario.public_predictions:
+        samples += samples_seen(scenario.training, plan, policy.shape[0])
+    return samples
 
 
 def _predict_sampled_training(

@@ -43,6 +43,7 @@ from p2pftl.scenario.process_packing import (
     assign_participants_to_processes,
     order_by_neighbours,
 )
+from p2pftl.scenario.public_images import fit_to_public_images
 from p2pftl.scenario.rescans import check_incident_rescans, rescan_shards
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.shards import (
@@ -352,7 +353,7 @@ class Federation:
             if name not in set(separate)
         }
         scenario = self.scenario
-        size = measure_backbone_bytes(scenario.model)
+        size = sum(map(measure_backbone_bytes, {scenario.model, *scenario.own_models.values()}))
         if gpu_memory and scenario.compute.device == "cpu":
             gpu_memory = ()
         return assign_participants_to_processes(
@@ -557,6 +558,9 @@ def build_federation(scenario: Scenario) -> Federation:
     catalogue = list_scenario_samples(scenario, scanners)
     scenario = _adopt_detected_colour(scenario, catalogue)
     scenario.task.check_data(catalogue)
+    if policy := scenario.public_predictions:
+        fitted = fit_to_public_images(policy, scenario.data.source, catalogue)
+        scenario = replace(scenario, knowledge=fitted)
     check_backdoor_target(scenario, catalogue.classes)
     scripted = convert_to_seconds(scenario.incidents, scenario.seconds_per_day)
     check_devices(scenario, scripted, catalogue, scanners)

@@ -80,6 +80,7 @@ def _is_changed(scenario: Scenario, key: str) -> bool:
 
 def _list_unused_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield the groups of settings that the scenario's method ignores, each with the reason."""
+    own = tuple(f"twins.{name}.training" for name in scenario.twins)
     if scenario.data.folds:
         yield ("data.test",), "each fold is a test set"
     elif isinstance(scenario.data.split, PartitionTable):
@@ -87,6 +88,7 @@ def _list_unused_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str
     if scenario.pooled:
         keys = ("cloud", "incidents", "attacks", "device", "arrivals")
         yield keys, "pooled training has only one twin"
+        yield own, "pooled training has only one twin, which uses `training`"
         if scenario.uses_gossip:
             yield ("partners",), "pooled training has only one twin"
     if scenario.pooled or not scenario.exchanges_models:
@@ -101,7 +103,7 @@ def _list_unused_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str
             yield ("exchange",), "the twins send nothing to their neighbours"
     knowledge = scenario.knowledge
     if knowledge and knowledge.has_closed_form_head:
-        yield _OPTIMIZER_KEYS, "the head is computed in closed form and nothing is trained"
+        yield (*_OPTIMIZER_KEYS, *own), "the head is computed in closed form and nothing is trained"
     if not scenario.trains_linear_probe:
         yield ("transfer.standardise",), "no head is trained on pretrained features"
     training = scenario.training
@@ -122,7 +124,7 @@ def _list_keys_that_need_exchange(scenario: Scenario) -> Iterator[str]:
 def _list_unused_merge_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     # Distillation weights its teachers, and a faulty scanner can get the weight 0.
     has_teachers = scenario.knowledge and not scenario.partners.forms_pairs
-    if has_teachers or scenario.device:
+    if (has_teachers and not scenario.public_predictions) or scenario.device:
         return
     if scenario.cloud and scenario.cloud.every == 1 and not scenario.incidents:
         keys = ("aggregator", "mixing", "pace.max_staleness", "pace.power")
@@ -145,6 +147,8 @@ def _list_unused_exchange_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, 
         yield ("uplink.cloud",), "the scenario has no cloud"
     if cloud and cloud.every > scenario.rounds - scenario.fine_tune:
         yield ("cloud",), "the run ends before the first upload (see `cloud.every`)"
+    if scenario.public_predictions and scenario.transfer.only_limits_sharing:
+        yield ("transfer",), "the twins send no parameters"
     if scenario.sends_statistics_once:
         yield ("mixing", "codec"), "class statistics are sent and added exactly"
     if scenario.secure_aggregation or (scenario.exchange and not scenario.exchange.filters_updates):

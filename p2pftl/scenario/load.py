@@ -53,8 +53,8 @@ from p2pftl.scenario.parsing.validation import (
     parse_dataclass,
     refers_to_file_or_folder,
 )
-from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, read_document
-from p2pftl.scenario.pretraining import adapt_data_settings_to_model, choose_default_embedding
+from p2pftl.scenario.parsing.yaml_text import Document, read_document
+from p2pftl.scenario.pretraining import adapt_data_settings_to_model, choose_default_embeddings
 from p2pftl.scenario.removed_keys import drop_removed_keys
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method
@@ -402,7 +402,7 @@ def _resolve_conflicts(document: Document, folder: Path) -> Scenario:
         without = remove_value(document, path)
         if _create_scenario(without, folder)[1] != conflict:
             scenario = _resolve_conflicts(without, folder)
-            reason = f"{format_key_path(_split_path(conflict))}: {conflict.problem}"
+            reason = f"{format_key_path(conflict.parts)}: {conflict.problem}"
             dropped = ((format_key_path(path), reason), *scenario.dropped_presets)
             return replace(scenario, dropped_presets=dropped)
     raise _explain_conflict(_point_at_written_key(conflict, document), document)
@@ -416,13 +416,13 @@ def _create_scenario(document: Document, folder: Path) -> tuple[Scenario, Confli
         raise explain_validation_error(error, document) from None
     data = document.value["data"]
     scenario = adapt_data_settings_to_model(scenario, data if isinstance(data, dict) else {})
-    scenario = choose_default_embedding(scenario, document.value.get("model"))
+    scenario = choose_default_embeddings(scenario, document.value)
     return scenario, next(find_conflicts(scenario, document.value), None)
 
 
 def _point_at_written_key(conflict: Conflict, document: Document) -> Conflict:
     """Make a settings error point to a key that the user wrote, rather than to a default."""
-    path = _split_path(conflict)
+    path = conflict.parts
     cause = conflict.cause
     is_cause_written = cause in document.value and not is_preset(document, (cause,))
     if not is_preset(document, path):
@@ -436,10 +436,6 @@ def _point_at_written_key(conflict: Conflict, document: Document) -> Conflict:
     return Conflict(
         "method", f"{method} does not work here: {conflict.problem}", fix, conflict.code
     )
-
-
-def _split_path(conflict: Conflict) -> KeyPath:
-    return tuple(conflict.path.split(".")) if isinstance(conflict.path, str) else conflict.path
 
 
 def expand_data_paths(document: Document) -> Document:
@@ -466,7 +462,7 @@ def expand_data_paths(document: Document) -> Document:
 def _explain_conflict(conflict: Conflict, document: Document) -> P2pftlError:
     error = make_scenario_error(
         conflict.code,
-        _split_path(conflict),
+        conflict.parts,
         conflict.problem,
         conflict.fix,
         document,

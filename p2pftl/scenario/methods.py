@@ -51,6 +51,7 @@ References:
 - `universal`, `gossip_universal` (RegMean): Jin et al. 2023, https://arxiv.org/abs/2212.09849
 - `def_kt`: Li, Li and Varshney 2021, "Decentralized Federated Learning via Mutual Knowledge
   Transfer"
+- `fedmd`: Li and Wang 2019, https://arxiv.org/abs/1910.03581
 
 `gossip_lda` is explained in `p2pftl.gossip_lda`, and `gossip_exact` in `policies.exchanges`.
 """
@@ -179,6 +180,10 @@ METHODS = {
         partners="pairs",
         knowledge="mutual",
         aggregator="keep_own",
+    ),
+    "fedmd": _gossip(
+        "distillation from predictions on public images, so networks may differ (Li 2019)",
+        knowledge="predictions",
     ),
     "local": _no_gossip("local-only baseline: every twin trains on its own data", None),
     "pooled": _no_gossip("centralised training on the data of all twins", None, pooled=True),

@@ -31,6 +31,7 @@ from p2pftl.data.cohort import (
 from p2pftl.data.previews import write_preview
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.distillation.extension import extend_transfer
+from p2pftl.learning.distillation.interfaces import PUBLIC_SPLIT
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.learning.privacy.settings import RELEASED_TEST
@@ -41,6 +42,7 @@ from p2pftl.policies.attacks.interfaces import list_attackers, list_triggers
 from p2pftl.scanner.simulator.faults import affects_images
 from p2pftl.scanner.simulator.section import convert_device_faults
 from p2pftl.scenario.privacy import TwinPrivacy
+from p2pftl.scenario.public_images import read_distillation_images
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.simulated_network import SimulatedNetwork
@@ -261,6 +263,9 @@ class ParticipantFactory:
         )
         if not self.own_classes:
             cohorts["own_test"] = self.read_samples(name, shard.own_test)
+        if policy := self.scenario.public_predictions:
+            read = partial(read_distillation_images, policy, self.source)
+            cohorts[PUBLIC_SPLIT] = self._make_once("public images", read)
         if self.scenario.releases_test_scores:
             cohorts[RELEASED_TEST] = self._read_released_test(name, cohorts)
         if self.left_out_samples:
@@ -324,7 +329,7 @@ class ParticipantFactory:
         self, name: str, cohorts: Mapping[str, Cohort], ledger: ReleaseLedger | None = None
     ) -> Task:
         """Build the learner that trains and evaluates a twin's model. This requires torch."""
-        scenario = self.scenario
+        scenario = self.scenario.for_twin(name)
         setup = TwinSetup(
             name=name,
             data=DataShape(self.class_names, self.source.size, scenario.model, scenario.transfer),
@@ -335,7 +340,7 @@ class ParticipantFactory:
             compute=scenario.compute,
             last_round=self.settings.rounds - 1,
             preview_path=self.previews and self.previews / f"{name}{RESULTS_SUFFIX}.png",
-            make_once=self._make_once,
+            make_once=lambda key, make: self._make_once(f"{key} of {scenario.model!r}", make),
             target_scale=self.target_scale,
             own_classes=self.own_classes.get(name, ()),
             receive_only=name in self.held_out_twins,
@@ -346,7 +351,8 @@ class ParticipantFactory:
             has_study_labels=self.has_study_labels,
             ledger=ledger or SimulatedLedger(),
             projection=self.projection,
-            results=self.results,
+            # Unlike networks can give different results for equal parameters.
+            results=None if name in self.scenario.own_models else self.results,
             is_private=scenario.privacy is not None,
         )
         return scenario.task.build_task(setup)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property, partial
 from operator import call
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import Any, cast
 
 from p2pftl.core import codes
 from p2pftl.core.events.facts import (
@@ -48,7 +48,7 @@ from p2pftl.scenario.federation import (
     drop_unused_settings,
 )
 from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
-from p2pftl.scenario.pretraining import describe_pretraining
+from p2pftl.scenario.pretraining import describe_cache, describe_pretraining
 from p2pftl.scenario.privacy import (
     TwinPrivacy,
     check_privacy_unit,
@@ -69,6 +69,7 @@ from p2pftl.scenario.public_images import (
 from p2pftl.scenario.push_sum_shares import describe_unequal_shares, predict_shares
 from p2pftl.scenario.robustness import describe_robustness, has_mutual_partners
 from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.twin_section import locate_model_errors
 from p2pftl.topology.layout import compute_positions
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.settings import ProtocolSettings
@@ -77,6 +78,8 @@ POLICIES = (
     "transfer", "knowledge", "exchange", "aggregator", "codec", "partners", "pace", "mixing",
     "algorithm",
 )  # fmt: skip
+COMMON_FACTS = ("precision", "device", "settings", "public_images")
+"""The facts about a model that unlike networks share."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,6 +97,8 @@ class Plan(Federation):
         devices: description of each twin's simulated scanner, empty if `device` is not set
         projection: the projection applied to embeddings for private class statistics. None without
             private statistics, and in a preview.
+        own_networks: the networks of the twins that have their own `model`. The attributes above
+            describe the common network, so use `for_twin` to read them for a twin.
     """
 
     layout: ParameterLayout
@@ -103,6 +108,20 @@ class Plan(Federation):
     has_constants: bool = False
     compute_device: str = "cpu"
     projection: Projection | None = None
+    own_networks: Mapping[str, NetworkInfo] = field(default_factory=dict)
+
+    def for_twin(self, name: str) -> Plan:
+        """Return the plan as if every twin had this twin's network and training settings."""
+        scenario = self.scenario.for_twin(name)
+        if scenario is self.scenario:
+            return self
+        network = vars(self.own_networks[name]) if name in self.own_networks else {}
+        return replace(self, scenario=scenario, own_networks={}, **network)
+
+    def describe_cache(self) -> str:
+        """Describe the patient data that the twin which caches most keeps on disk, or return ""."""
+        plans = map(self.for_twin, self.shards) if self.own_networks else [self]
+        return max((describe_cache(plan.scenario, plan.layout) for plan in plans), key=len)
 
     @cached_property
     def privacy(self) -> Mapping[str, TwinPrivacy]:
@@ -185,7 +204,13 @@ class Plan(Federation):
         alone = replace(self.scenario, partners=NoPartners(), cloud=None, algorithm=None)
         scenario = drop_unused_settings(alone)
         layout = extend_layout(strip_extra_layout(self.layout), scenario.model, scenario.knowledge)
-        return replace(self, scenario=scenario, layout=layout, projection=None)
+        networks = {
+            name: replace(network, layout=self.for_twin(name).without_exchange().layout)
+            for name, network in self.own_networks.items()
+        }
+        return replace(
+            self, scenario=scenario, layout=layout, projection=None, own_networks=networks
+        )
 
     def to_plan_info(self) -> StoredPlanInfo:
         """Return the facts about the run that `p2pftl plan` prints and the report shows."""
@@ -217,7 +242,7 @@ class Plan(Federation):
             "cloud": self._describe_cloud(),
             "incidents": self.simulated_network.timeline(),
             "predicted": self.cost,
-            "model": self._describe_model(),
+            "model": self._describe_networks() if self.own_networks else self._describe_model(),
             "policies": {
                 interface: get_policy_name(policy)
                 for interface in POLICIES
@@ -261,6 +286,32 @@ class Plan(Federation):
             facts["behind"] = self.settings.count_sent_values(extra_parameters, self.layout)
         if scenario.trains_linear_probe:
             facts["is_linear_probe"] = True
+        if policy := scenario.public_predictions:
+            facts["public_images"] = policy.origin
+        return facts
+
+    def _describe_networks(self) -> PlannedModelInfo:
+        """Return what holds for all of several unlike networks. Each twin's facts have the rest."""
+        models = {name: self.for_twin(name)._describe_model() for name in self.shards}
+        common = {key: one for key, one in self._describe_model().items() if key in COMMON_FACTS}
+        return cast(PlannedModelInfo, common) | {
+            "shared": max(model["shared"] for model in models.values()),
+            "notes": [
+                f"{name}: {note}" for name in models for note in models[name].get("notes", ())
+            ],
+        }
+
+    def _describe_computing(self, name: str) -> dict[str, str]:
+        """Describe a twin's network and training, each only if the twins differ in it."""
+        facts = {}
+        if self.own_networks:
+            model = self.for_twin(name)._describe_model()
+            weights = f", weights {model['weights']}" if model["weights"] else ""
+            facts["network"] = f"{model['backbone']}, {model['parameters']:,} parameters{weights}"
+        if any(twin.training for twin in self.scenario.twins.values()):
+            own = self.scenario.for_twin(name).training
+            length = f"steps {own.steps}" if own.steps else f"epochs {own.epochs}"
+            facts["training"] = f"{length}, batch {own.batch}, lr {own.lr:g}"
         return facts
 
     def _describe_data(self) -> DatasetInfo:
@@ -355,6 +406,7 @@ class Plan(Federation):
         return {
             **facts,
             **self._describe_domain(name),
+            **self._describe_computing(name),
             "labels": labels,
             "neighbours": list(self.topology.neighbours(name, 0)),
             "device": self.devices.get(name),
@@ -543,6 +595,28 @@ def build_plan_from_federation(
         P2pftlError: the network cannot be trained as the scenario specifies
     """
     scenario = federation.scenario
+    network = _inspect_network(federation, run_with_torch)
+    own_networks = {}
+    for name in scenario.own_models:
+        own = replace(scenario.for_twin(name), compute=network.compute)
+        with locate_model_errors(name):
+            own_networks[name] = _inspect_network(replace(federation, scenario=own), run_with_torch)
+    devices = (
+        run_with_torch(partial(describe_devices, scenario.device, dict(federation.scanners)))
+        if scenario.device
+        else {}
+    )
+    known = {item.name: getattr(federation, item.name) for item in fields(Federation)}
+    plan = Plan(**known, **vars(network), devices=devices, own_networks=own_networks)
+    if not scenario.releases_private_statistics:
+        return plan
+    return replace(plan, projection=_make_projection(plan, run_with_torch, is_preview=is_preview))
+
+
+def _inspect_network(
+    federation: Federation, run_with_torch: Callable[[Callable[[], Any]], Any]
+) -> NetworkInfo:
+    scenario = federation.scenario
     inspect = partial(
         inspect_network,
         scenario.task,
@@ -553,18 +627,9 @@ def build_plan_from_federation(
     )
     policies = replace(scenario, sinks=(), files=frozenset())
     network: NetworkInfo = run_with_torch(attach_policy_files(inspect, policies))
-    devices = (
-        run_with_torch(partial(describe_devices, scenario.device, dict(federation.scanners)))
-        if scenario.device
-        else {}
-    )
-    known = {item.name: getattr(federation, item.name) for item in fields(Federation)}
-    plan = Plan(**known, **vars(network), devices=devices)
     # Fail now, rather than during training, if the transfer policy does not fit the network.
-    plan.transfer.plan(scenario.rounds - 1, plan.layout)
-    if not scenario.releases_private_statistics:
-        return plan
-    return replace(plan, projection=_make_projection(plan, run_with_torch, is_preview=is_preview))
+    federation.transfer.plan(scenario.rounds - 1, network.layout)
+    return network
 
 
 def _make_projection(

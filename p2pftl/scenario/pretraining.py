@@ -52,19 +52,25 @@ def adapt_data_settings_to_model(scenario: Scenario, given: Mapping[str, Any]) -
     return scenario
 
 
-def choose_default_embedding(scenario: Scenario, given: object) -> Scenario:
-    """Give a built-in backbone with ImageNet weights the embedding of other pretrained models.
+def choose_default_embeddings(scenario: Scenario, given: Mapping[str, Any]) -> Scenario:
+    """Give each built-in backbone with ImageNet weights the embedding of other pretrained models.
 
     Args:
-        given: the `model` section as the user wrote it
+        given: the scenario as the user wrote it
     """
-    model = scenario.model
+    common = _choose_embedding(scenario, scenario.model, given.get("model"))
+    return replace(scenario, model=common).map_own_models(
+        lambda name, model: _choose_embedding(scenario, model, given["twins"][name]["model"])
+    )
+
+
+def _choose_embedding(scenario: Scenario, model: ModelSpec, given: object) -> ModelSpec:
     if not isinstance(given, dict) or "embedding" in given or type(model) is not ModelSpec:
-        return scenario
+        return model
     is_possible = not (model.head or "model.embedding" in scenario.task.unsupported)
     if model.weights in _TORCHVISION_WEIGHTS and is_possible:
-        return replace(scenario, model=replace(model, embedding="stages"))
-    return scenario
+        return replace(model, embedding="stages")
+    return model
 
 
 def find_window_conflicts(scenario: Scenario) -> Iterator[Conflict]:
@@ -77,7 +83,8 @@ def find_window_conflicts(scenario: Scenario) -> Iterator[Conflict]:
         yield Conflict("model.windows", problem, "leave them out, or use DICOM or NIfTI")
     elif tuple(vars(scenario.data.source)["window"]) != model.covering_window:
         problem = "data.window conflicts with model.windows, which already sets the CT windows"
-        yield Conflict("data.window", problem, "leave data.window out")
+        fix = f"set data.window to {list(model.covering_window)}, which covers them"
+        yield Conflict("data.window", problem, fix)
 
 
 def find_weights_conflicts(scenario: Scenario) -> Iterator[Conflict]:
@@ -137,9 +144,9 @@ def _suggest_weights_file(file: Path) -> str:
 
 
 def pin_pretrained_model(scenario: Scenario) -> Scenario:
-    """Fetch the pretrained model if needed, and pin its version in the returned scenario."""
+    """Fetch the pretrained models if needed, and pin their versions in the returned scenario."""
     model = pin_model(scenario.model)
-    scenario = replace(scenario, model=model)
+    scenario = replace(scenario, model=model).map_own_models(lambda _, own: pin_model(own))
     if isinstance(model, PretrainedSpec) and model.sets_data_size:
         return _change_source(scenario, size=min(model.size or 0, MAX_DATA_SIZE))
     return scenario

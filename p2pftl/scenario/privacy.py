@@ -83,11 +83,12 @@ def plan_privacy(
     for name, shard in shards.items():
         # A withdrawal changes neither noise nor sampling rate, so that the steps still add up.
         samples = len(shard.train) + shard.withdrawn
-        by_round = [count_steps(samples, scenario.training, plan) for plan in plans]
+        training = scenario.for_twin(name).training
+        by_round = [count_steps(samples, training, plan) for plan in plans]
         # Steps that a crash undoes have still spent privacy budget.
         per_crash = scenario.checkpoint.every * max(by_round)
         steps = sum(by_round) + per_crash * len(simulated_network.crashes(name))
-        mechanism = _choose_mechanism(scenario.privacy, name, shard, scenario.training.batch, steps)
+        mechanism = _choose_mechanism(scenario.privacy, name, shard, training.batch, steps)
         if not mechanism.steps_fit_budget(by_round[0]):
             first = mechanism.compute_epsilon(by_round[0])
             problem = (

@@ -1,11 +1,12 @@
-"""Fit the embedding projection for private `gossip_lda` on public images, or load it.
+"""Read public images, for `fedmd` and for the embedding projection of private `gossip_lda`.
 
-The projection is not protected by noise, so it must not depend on any patient of the run. If
-`privacy.public` is not set, crops of synthetic CT serve as the public images.
+Every twin holds these images, and the projection is not protected by noise. They must therefore
+show no patient of the run. If no folder is named, crops of synthetic CT serve as the public images.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,7 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError
+from p2pftl.core.errors import DataError, relocate_errors
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import is_folder, list_files_and_zip_members
@@ -34,6 +35,7 @@ from p2pftl.data.patients import FINGERPRINT_BYTES, make_sample_identity
 from p2pftl.data.sources.images import Images, select_images
 from p2pftl.learning.lda.projection import Projection, count_projected_dims, fit_projection
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
+from p2pftl.policies.knowledge.predictions import PublicPredictions
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
 
 KEY = "privacy.public"
@@ -47,20 +49,25 @@ SMALLEST_CROP = 1 / 12  # fraction of a slice's width, roughly the patch around 
 
 def check_public_path(public: str) -> None:
     """Raise E301 unless `privacy.public` is a non-empty folder or a saved projection."""
-    if public.endswith(".safetensors"):
-        kind = "file"
-        exists = os.path.isfile(public)
-    else:
-        kind = "folder"
-        exists = is_folder(Path(public))
-    if not exists:
-        fix = (
-            "correct the path (a relative one is looked up beside the scenario file, then in the"
-            " working folder), or leave it out to use synthetic CT"
-        )
-        raise DataError(codes.DATA_NOT_FOUND, f"{public} is not a {kind}", where=KEY, fix=fix)
-    if kind == "folder" and not list_files_and_zip_members(public, KEY):
-        raise _make_no_images_error(public)
+    if not public.endswith(".safetensors"):
+        _check_public_folder(public)
+    elif not os.path.isfile(public):
+        raise _make_not_found_error(public, "file")
+
+
+def _check_public_folder(folder: str) -> None:
+    if not is_folder(Path(folder)):
+        raise _make_not_found_error(folder, "folder")
+    if not list_files_and_zip_members(folder, KEY):
+        raise _make_no_images_error(folder)
+
+
+def _make_not_found_error(path: str, kind: str) -> DataError:
+    fix = (
+        "correct the path (a relative one is looked up beside the scenario file, then in the"
+        " working folder), or leave it out to use synthetic CT"
+    )
+    return DataError(codes.DATA_NOT_FOUND, f"{path} is not a {kind}", where=KEY, fix=fix)
 
 
 def _make_no_images_error(folder: str) -> DataError:
@@ -86,6 +93,32 @@ def read_public_images(folder: str | None, source: DataSource) -> Cohort:
     if slices := source.volume_slices:
         cohort = replace(cohort, pixels=cohort.pixels[:, None].repeat(slices, 1))
     return cohort
+
+
+def read_distillation_images(policy: PublicPredictions, source: DataSource) -> Cohort:
+    """Read the public images that twins predict. See `read_public_images` for the errors."""
+    cohort = read_public_images(policy.public, source)
+    return cohort.select(_spread_rows(len(cohort), policy.images))
+
+
+def fit_to_public_images(
+    policy: PublicPredictions, source: DataSource, catalogue: Catalogue
+) -> PublicPredictions:
+    """Check the public images of a policy, and return it with their number and origin.
+
+    Raises:
+        DataError: E306 if they show patients of the run, E3xx if they cannot be read
+    """
+    with relocate_errors(lambda where: where.replace(KEY, "knowledge.public")):
+        if policy.public:
+            _check_public_folder(policy.public)
+        images = read_distillation_images(policy, source)
+        if policy.public:
+            check_images_are_public(images.identities, identify_samples(catalogue))
+    place = f"the folder {Path(policy.public).name}" if policy.public else "synthetic CT"
+    checksum = hashlib.sha256(images.pixels.tobytes()).hexdigest()[:8]
+    origin = f"{len(images):,} of {place}, checksum {checksum}"
+    return replace(policy, shape=(len(images), len(catalogue.classes)), origin=origin)
 
 
 def compute_projection(task: TaskPolicy, data: DataShape, seed: int, public: Cohort) -> Projection:
@@ -183,9 +216,7 @@ def check_images_are_public(
 def refuse_public_patients(count: int) -> None:
     """Raise E306 unless the `count` of public images that show patients is 0."""
     if count:
-        problem = (
-            f"{count:,} of the public images show your own patients, whom no noise would protect"
-        )
+        problem = f"{count:,} of the public images show your own patients, without any protection"
         fix = "the scenario must name other people's images, or none to use synthetic CT"
         raise DataError(codes.PATIENT_IDENTITY, problem, where=KEY, fix=fix)
 
@@ -264,8 +295,8 @@ def _read_slices(folder: str, size: int) -> Cohort:
     return Cohort(pixels, np.zeros(len(slices), np.int64), "HU", identities=tuple(identities))
 
 
-def _spread_rows(count: int) -> list[int]:
-    return [count * row // min(count, MAX_IMAGES) for row in range(min(count, MAX_IMAGES))]
+def _spread_rows(count: int, limit: int = MAX_IMAGES) -> list[int]:
+    return [count * row // min(count, limit) for row in range(min(count, limit))]
 
 
 def _crop_synthetic(size: int) -> Cohort:

@@ -6,9 +6,9 @@ The `Attributes:` sections are shown to users by `p2pftl schema`.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, cast
 
 from annotated_types import Ge, Interval, Len
 from pydantic import AfterValidator, WithJsonSchema
@@ -18,7 +18,7 @@ from p2pftl.core.events import SinkPolicy
 from p2pftl.core.metrics import ImageMetric, Metric, MetricSet
 from p2pftl.core.plugins.policy_files import PolicyFile
 from p2pftl.core.plugins.registry import get_policy_name
-from p2pftl.data.acquisition_settings import AcquisitionSettings, TwinScanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import Pooling
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.columns import Columns
@@ -40,6 +40,7 @@ from p2pftl.learning.tasks.target_task import TargetTask
 from p2pftl.learning.thresholds import find_negative_class
 from p2pftl.learning.transfer import Transfer
 from p2pftl.policies.attacks.interfaces import BACKDOOR_SUCCESS, ScriptedAttack, list_triggers
+from p2pftl.policies.knowledge.predictions import PublicPredictions
 from p2pftl.scanner.simulator.section import DeviceSection
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 from p2pftl.scanner.synthetic.study_stream import StudyArrivalSettings
@@ -63,6 +64,7 @@ from p2pftl.scenario.sections import (
     TuningSection,
 )
 from p2pftl.scenario.source_task import SourceTask
+from p2pftl.scenario.twin_section import TwinSection, locate_model_errors
 from p2pftl.topology.graph import TopologyPolicy
 from p2pftl.topology.incidents import Incident
 from p2pftl.topology.links import Link
@@ -160,7 +162,7 @@ class Scenario:
         uplink: how fast each twin and the cloud can send over all their links together
         live: when a live run starts, and the minimum duration of a round
         security: whether messages are encrypted
-        twins: scanner settings by twin name, for scanners that differ from the default
+        twins: settings by twin name, for twins whose scanner, training or network differs
         kernels: custom CT reconstruction kernels by name, in addition to soft, standard, lung and
             bone
         incidents: events that disturb the run, such as crashes and link failures, with their times
@@ -251,7 +253,7 @@ class Scenario:
     uplink: Annotated[Uplinks, SectionField()] = field(default_factory=Uplinks)
     live: Annotated[LiveSection, SectionField()] = field(default_factory=LiveSection)
     security: Annotated[SecuritySection, SectionField()] = field(default_factory=SecuritySection)
-    twins: dict[str, Annotated[TwinScanner, SectionField()]] = field(default_factory=dict)
+    twins: dict[str, Annotated[TwinSection, SectionField()]] = field(default_factory=dict)
     kernels: dict[str, Annotated[Kernel, SectionField()]] = field(default_factory=dict)
     incidents: tuple[Annotated[Incident, PolicyField("incident", key="kind")], ...] = ()
     attacks: tuple[Annotated[ScriptedAttack, PolicyField("attack", slot="attack")], ...] = ()
@@ -339,9 +341,39 @@ class Scenario:
             and not (self.knowledge and self.knowledge.has_closed_form_head)
         )
 
+    def for_twin(self, name: str) -> Scenario:
+        """Return the scenario as if every twin had this twin's `model` and `training`.
+
+        The result may lack `twins`, so it cannot describe another twin or a scanner.
+        """
+        twin = self.twins.get(name)
+        if self.pooled or twin is None or not (twin.model or twin.training):
+            return self
+        training = twin.training.override(self.training) if twin.training else self.training
+        return replace(self, model=twin.model or self.model, training=training, twins={})
+
+    @property
+    def own_models(self) -> dict[str, ModelSpec]:
+        """The sections `twins.NAME.model` by name, for the twins that have one."""
+        return {name: twin.model for name, twin in self.twins.items() if twin.model}
+
+    def map_own_models(self, change: Callable[[str, ModelSpec], ModelSpec]) -> Scenario:
+        """Return a copy in which each of `own_models` is replaced by `change(name, model)`."""
+        twins = dict(self.twins)
+        for name, model in self.own_models.items():
+            with locate_model_errors(name):
+                twins[name] = replace(twins[name], model=change(name, model))
+        return replace(self, twins=twins)
+
+    @property
+    def public_predictions(self) -> PublicPredictions | None:
+        """The knowledge policy, if twins send predictions on public images instead of models."""
+        policy = self.knowledge
+        return cast(PublicPredictions, policy) if policy and policy.sends_predictions else None
+
     def build_scanner(self, twin: str) -> AcquisitionSettings:
         """Return a twin's scanner settings, including the scenario's custom kernels."""
-        return self.twins.get(twin, TwinScanner()).resolve(self.kernels)
+        return self.twins.get(twin, TwinSection()).resolve(self.kernels)
 
     @property
     def incidents_rescan_archive(self) -> bool:

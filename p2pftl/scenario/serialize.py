@@ -21,6 +21,7 @@ from p2pftl.scenario.model_section import describe_named_model
 from p2pftl.scenario.parsing.scalars import ScalarError, parse_scalar
 from p2pftl.scenario.parsing.validation import PolicyField, find_registered_name
 from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.twin_section import COMPUTE_KEYS
 
 
 def dump_scenario(scenario: Scenario) -> str:
@@ -34,6 +35,11 @@ def dump_scenario(scenario: Scenario) -> str:
     plain = _dump_fields(scenario)
     if plain["training"].get("steps") is not None:
         del plain["training"]["epochs"]  # a file must not contain both
+    # Sites with an earlier release do not know these keys, so they are written only if set.
+    for twin in plain["twins"].values():
+        for key in COMPUTE_KEYS:
+            if twin[key] is None:
+                del twin[key]
     return f"# resolved by p2pftl {__version__}\n{dump_yaml(plain)}"
 
 

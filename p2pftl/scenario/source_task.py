@@ -85,6 +85,8 @@ def find_source_conflicts(source: Any, target: Any) -> Iterator[tuple[tuple[str,
             f"{source.name} has a source task itself, and only one is allowed",
             f"remove `source` from {source.name}, and set `model.weights` there instead",
         )
+    if source.own_models:
+        yield path, f"the twins of {source.name} have unlike networks", "give them one network"
     for problem, fix in _compare_networks(source, target):
         yield path, problem, fix
     is_saved_model = target.model.backbone.startswith(f"{LOCAL_OWNER}/")  # its folder has weights

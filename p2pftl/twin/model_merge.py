@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from p2pftl.core import events
-from p2pftl.core.params import Vector, gather_ranges, weighted_sum
+from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges, weighted_sum
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.absence import NO_REPLY, AbsenceHost, AbsenceRule, Role
 from p2pftl.twin.algorithm_runner import AlgorithmRunner
@@ -33,6 +33,10 @@ class MergeHost(AbsenceHost, Protocol):
     model: ModelDelta
     last_merged: dict[str, int]
     recent_teachers: list[WeightedUpdate]
+    message_layout: ParameterLayout
+
+    @property
+    def message_ranges(self) -> Ranges: ...
 
     def take_messages(self) -> list[ReceivedUpdate]: ...
 
@@ -186,4 +190,5 @@ class ModelMerge:
 
     def _align_update(self, update: ReceivedUpdate) -> Vector:
         twin = self._twin
-        return align_update_to_shared_parameters(update, twin.shared_ranges, twin.vector)
+        own = twin.vector[-twin.message_layout.size :]
+        return align_update_to_shared_parameters(update, twin.message_ranges, own)

@@ -182,8 +182,13 @@ class ProtocolSettings:
 
     def message_constraints(self, me: str, layout: ParameterLayout) -> MessageConstraints:
         """Return the constraints that messages received by participant `me` must meet."""
+        layout = self.get_message_layout(layout)
         values = self.count_sent_values(layout.size, layout)
         return MessageConstraints(self.run, me, self.peers, self.codecs, layout, values)
+
+    def get_message_layout(self, layout: ParameterLayout) -> ParameterLayout:
+        """Return the end of a twin's vector, to which the ranges in message headers refer."""
+        return self.knowledge.get_message_layout(layout) if self.knowledge else layout
 
     def count_sent_values(self, shared: int, layout: ParameterLayout) -> int:
         """Count the values in the largest message of a twin that shares `shared` parameters."""

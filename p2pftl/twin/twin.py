@@ -163,6 +163,7 @@ class Twin:
         self.current_round: RoundState | None = None
         self.started_training: StartedTraining | None = None
         self.retired = False
+        self.message_layout = settings.get_message_layout(task.layout)
         self.mailbox = Mailbox(settings.message_constraints(name, task.layout))
         self.endpoint = Endpoint(keys, settings, topology)
         self.description = dict(description or {})
@@ -202,6 +203,12 @@ class Twin:
     def vector(self) -> Vector:
         """All current parameters, read-only."""
         return self.model.vector
+
+    @property
+    def message_ranges(self) -> Ranges:
+        """The shared ranges, counted from the start of `message_layout`."""
+        offset = self.task.layout.size - self.message_layout.size
+        return tuple((start - offset, stop - offset) for start, stop in self.shared_ranges)
 
     @property
     def scored_model(self) -> ModelDelta:
@@ -329,7 +336,8 @@ class Twin:
         self.started_training = training if has_samples else None
         teachers = len({update.sender for update in training.teachers})
         cost = self.settings.relative_training_cost(teachers)
-        self.emit(io.StartTraining(number, has_samples, work.samples, cost))
+        distilled = work.distilled_samples if teachers and has_samples else 0
+        self.emit(io.StartTraining(number, has_samples, work.samples + distilled, cost))
         self.shared_model = replace(self.shared_model, samples=samples)
         self.attack_hooks.start_training(self.shared_model.vector)
 
@@ -666,7 +674,7 @@ class Twin:
 
     def _get_header_ranges(self) -> Ranges:
         """Return the ranges for a header, which must name some even if no parameter is shared."""
-        return self.shared_ranges or ((0, self.task.layout.size),)
+        return self.message_ranges or ((0, self.message_layout.size),)
 
     def _send(self, header: MessageHeader, payload: Bytes, patience: float = math.inf) -> int:
         """Send a message with the next sequence number, and return its unique message number."""
@@ -758,7 +766,7 @@ class Twin:
     def build_header(self, kind: str, t: float, payload: Bytes, mass: float) -> MessageHeader:
         """Build a message header for this round, leaving receiver and sequence number unset."""
         current = self.get_round()
-        layout = self.task.layout.digest
+        layout = self.message_layout.digest
         draft = make_round_header_template(
             kind, t, current, self.settings, layout, self._get_header_ranges(), payload, mass
         )
@@ -778,7 +786,7 @@ class Twin:
         # Never a later round: the signature would prove that this twin has reached it.
         number = self.current_round.number if self.current_round else max(0, self.completed - 1)
         about = RoundState(number, 0, False, closes=t)
-        layout = self.task.layout.digest
+        layout = self.message_layout.digest
         draft = make_round_header_template(
             kind, t, about, self.settings, layout, self._get_header_ranges(), payload, 1.0
         )

@@ -45,6 +45,7 @@ OPTIONS: dict[tuple[str, str], dict[str, object]] = {
         "min_images_per_class": 9,
     },
     ("knowledge", "mutual"): {"kl_weight": 0.5, "keep": "own"},
+    ("knowledge", "predictions"): {"images": 8},
     ("knowledge", "regmean"): {"min_patients": 35},
     ("mixing", "similarity"): {"floor": 0.9, "by_quality": False},
     ("pace", "asynchronous"): {"max_staleness": 0, "power": 2, "deadline": 0.001},
@@ -61,6 +62,7 @@ EXEMPT = {
     ("pace", "synchronous"): {"deadline", "catch_up", "witnesses"},
     # These act only on particular data, which the policies' own tests construct.
     ("exchange", "records"): {"suspects"},
+    ("knowledge", "predictions"): {"public"},
 }
 PRECONDITIONS = {"clustered": ["cloud.after=0", "cloud.eps1=99", "cloud.gamma=0"]}
 """Settings that bring about the situation in which a policy's options act."""

@@ -416,6 +416,10 @@ class Packed:
     model: ModelSpec = field(default_factory=ModelSpec)
     transfer: Transfer = field(default_factory=Full)
 
+    @property
+    def own_models(self) -> dict[str, object]:
+        return {}
+
 
 @dataclass(frozen=True)
 class Crashing:

@@ -67,7 +67,7 @@ class IncidentInfo(TypedDict):
 
 
 class PlannedModelInfo(TypedDict, total=False):
-    """The network that the twins train.
+    """The network that the twins train. Unlike networks are in the facts of each twin instead.
 
     Attributes:
         shared: number of elements that are sent in the first round
@@ -76,6 +76,7 @@ class PlannedModelInfo(TypedDict, total=False):
         behind: number of extra parameters of the knowledge policy
         is_linear_probe: whether only a head is trained on pretrained features, and should converge
         settings: the keys of the task that follow from the data, with their values
+        public_images: number, origin and checksum of the images whose predictions twins send
     """
 
     backbone: str
@@ -90,6 +91,7 @@ class PlannedModelInfo(TypedDict, total=False):
     behind: int
     is_linear_probe: bool
     settings: str
+    public_images: str
 
 
 class DatasetInfo(TypedDict, total=False):

@@ -33,6 +33,11 @@ class Conflict(NamedTuple):
     key: bool = False
     cause: str = ""
 
+    @property
+    def parts(self) -> tuple[str | int, ...]:
+        """The parts of `path`."""
+        return tuple(self.path.split(".")) if isinstance(self.path, str) else self.path
+
 
 @dataclass(frozen=True)
 class Requires:

@@ -93,11 +93,14 @@ def _train_shadows(
     inside: Mapping[str, Flags],
     seed: int,
 ) -> dict[str, Vector]:
-    """Train one shadow model per twin, approximating the run's exchange by a global mean."""
+    """Train one shadow model per twin, approximating the run's exchange by a global mean.
+
+    Twins that exchange only predictions are approximated by training alone.
+    """
     vectors = {name: twin.task.initial_parameters() for name, twin in twins.items()}
     states: dict[str, FlatOptimizerState | None] = dict.fromkeys(twins)
     layout = next(iter(twins.values())).task.layout
-    exchanges = scenario.exchanges_models
+    exchanges = scenario.exchanges_models and not scenario.public_predictions
     for round in range(scenario.rounds):
         for name, twin in twins.items():
             if inside[name].any():

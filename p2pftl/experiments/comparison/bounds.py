@@ -63,7 +63,10 @@ def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:
     """
     training_plan = unpooled_plan.transfer.plan(0, unpooled_plan.layout)
     sizes = [len(shard.train) for shard in unpooled_plan.shards.values()]
-    target = sum(samples_seen(scenario.training, training_plan, size) for size in sizes)
+    target = sum(
+        samples_seen(unpooled_plan.scenario.for_twin(name).training, training_plan, size)
+        for name, size in zip(unpooled_plan.shards, sizes, strict=True)
+    )
 
     def count_images(steps: int) -> int:
         return samples_seen(replace(scenario.training, steps=steps), training_plan, sum(sizes))

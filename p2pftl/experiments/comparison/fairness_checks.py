@@ -16,7 +16,7 @@ from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.cohort import Sample
 from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.source_task import SourceStage
-from p2pftl.learning.config import PretrainedSpec
+from p2pftl.learning.config import PretrainedSpec, TrainingConfig
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_source_task
@@ -73,11 +73,9 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
     model = scenario.model
     training = scenario.training
     task = scenario.task
-    per_round = (
-        f"training.steps {training.steps}"
-        if training.steps is not None
-        else f"training.epochs {training.epochs}"
-    )
+    budgets = {name: _describe_budget(scenario.for_twin(name).training) for name in shards}
+    common = _describe_budget(training)
+    own_budgets = [f"{name} with {text}" for name, text in budgets.items() if text != common]
     settings = {item.name: getattr(task, item.name) for item in fields(task) if item.init}  # type: ignore[arg-type]
     settings.pop("weights", None)  # compare the content of the weights, not their path
     exchanges = scenario.exchanges_models
@@ -88,6 +86,10 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
         start=_hash_parts(
             [
                 *astuple(replace(model, weights=None)),
+                *(
+                    (name, astuple(replace(own, weights=None)))  # `sha256` identifies the weights
+                    for name, own in sorted(scenario.own_models.items())
+                ),
                 _describe_initial_weights(scenario),
                 get_policy_name(task),
                 *(value for key, value in settings.items() if key in initial),
@@ -115,7 +117,7 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
             )
         ),
         rounds=scenario.rounds,
-        budget=f"{per_round}, training.batch {training.batch}",
+        budget=" and ".join([common, *own_budgets]),
         settings={
             **{f"task.{key}": value for key, value in settings.items() if key not in initial},
             "training.loss": training.loss,
@@ -203,6 +205,11 @@ def _check_bound(name: str, bound: FairnessConditions, method: FairnessCondition
             f"the variant {name} is not a fair reference run (lower or upper bound): it {text}",
             fix="give the variant another name; --bounds then adds the bound",
         )
+
+
+def _describe_budget(training: TrainingConfig) -> str:
+    length = f"steps {training.steps}" if training.steps else f"epochs {training.epochs}"
+    return f"training.{length}, training.batch {training.batch}"
 
 
 def _describe_scanner(federation: Federation, name: str) -> str:

@@ -64,6 +64,7 @@ def collect_predictions(
         # Twins with the same model make the same predictions, unless each has its own pooling
         # offsets or head. Only the threshold is then computed per twin.
         is_alike = plan.label_unit == "image" and not _compares_heads(plan)
+        is_alike &= name not in plan.own_networks
         model = (is_alike and state.rows[name].model) or name
         if model in known and known[model] in predictions.twins:
             query = ModelQuery(

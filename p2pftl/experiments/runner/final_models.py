@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Collection, Mapping, Set
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from operator import call
 from pathlib import Path
@@ -51,10 +51,12 @@ class FrozenWeights:
 
     Attributes:
         digest: digest of the tensors if they are stored in a separate backbone file, else None
+        by_twin: those of the twins that have their own network
     """
 
     tensors: Mapping[str, Vector]
     digest: str | None = None
+    by_twin: Mapping[str, FrozenWeights] = field(default_factory=dict)
 
 
 @track_activity("saving the models")
@@ -89,35 +91,39 @@ def save_final_models(
     Raises:
         CheckpointError: E509, if a file cannot be written; the others stay as they are
     """
-    saved_names = _select_saved_names(plan)
-    is_whole = saved_names >= set(strip_extra_layout(plan.layout).names)
+    common_names = _select_saved_names(plan)
     decisions = partial(_describe_decisions, plan.threshold_rule, plan.last_round)
     knowledge = plan.settings.knowledge
     least = max(min_patients, (knowledge.min_patients if knowledge else None) or 1)
     # The reference statistics have no privacy noise, so a DP-SGD model must not include them.
     is_checked = plan.scenario.task.checks_inputs and not plan.scenario.uses_dp_sgd
     familiar = partial(compute_ood_reference, least, plan.last_round) if is_checked else None
-    describe = partial(_describe_model, plan.scenario.task, plan.data_shape, decisions, familiar)
-    query = ModelQuery(describe)
-    distance = _ConsensusDistance(_find_compared_ranges(plan))
+    distance = _ConsensusDistance(() if plan.own_networks else _find_compared_ranges(plan))
     attackers = list_attackers(plan.scenario.attacks)
     for twin in living:
         vector = executor.vector(twin)
         if twin not in attackers:
             distance.add_model(vector)
+        own_plan = plan.for_twin(twin)
+        saved_names = _select_saved_names(own_plan) if twin in plan.own_networks else common_names
         if not saved_names:
             continue
+        is_whole = saved_names >= set(strip_extra_layout(own_plan.layout).names)
+        constants = frozen.by_twin.get(twin, frozen)
+        shape = own_plan.data_shape
+        query = ModelQuery(partial(_describe_model, plan.scenario.task, shape, decisions, familiar))
         best = executor.best_vector(twin)
         models = {folder: vector} | ({} if best is None else {folder / BEST_FOLDER: best})
         entries = executor.query_models(twin, query) if run_digest and is_whole else [{}, {}]
         for (place, model), own in zip(models.items(), entries, strict=False):
-            saved = _select_tensors(plan, model, saved_names)
+            saved = _select_tensors(own_plan, model, saved_names)
             card = {**cards[twin], "run_digest": run_digest, "answers": None}
             card |= _describe_chosen_pooling(plan, model) | own
-            if frozen.digest:
-                card["backbone"] = frozen.digest
+            if constants.digest:
+                card["backbone"] = constants.digest
+            file = place / f"{twin}.safetensors"
             try:
-                _save_model(plan, {**saved, **frozen.tensors}, place / f"{twin}.safetensors", card)
+                _save_model(own_plan, {**saved, **constants.tensors}, file, card)
             except OSError as error:
                 size = len(living) * len(models) * sum(part.nbytes for part in saved.values())
                 raise _make_disk_error(folder, size, error) from error
@@ -183,7 +189,7 @@ def _find_compared_ranges(plan: Plan) -> Ranges:
 def store_frozen_layers(
     plan: Plan, folder: Path, run_with_torch: TorchProcessRunner = call
 ) -> FrozenWeights:
-    """Write the frozen layers of a run's network once for all twins, unless they are small.
+    """Write the frozen layers of each network of a run once for all twins, unless they are small.
 
     Args:
         run_with_torch: calls a function in a process that has torch, by default in this one
@@ -191,6 +197,16 @@ def store_frozen_layers(
     Raises:
         CheckpointError: E509, if the file cannot be written
     """
+    by_twin = {
+        name: _store_constants(plan.for_twin(name), folder, run_with_torch)
+        for name in plan.own_networks
+    }
+    if by_twin.keys() >= {*plan.topology.names}:  # no twin has the common network
+        return FrozenWeights({}, by_twin=by_twin)
+    return replace(_store_constants(plan, folder, run_with_torch), by_twin=by_twin)
+
+
+def _store_constants(plan: Plan, folder: Path, run_with_torch: TorchProcessRunner) -> FrozenWeights:
     scenario = plan.scenario
     if scenario.models != "all" or not plan.has_constants:
         return FrozenWeights({})

@@ -49,7 +49,7 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
     """
     scenario = plan.scenario
     restrictions = [STAYS_AT_SITE] if scenario.releases_private_statistics else []
-    shared = {**_describe_scenario(plan), "caveats": restrictions}
+    common = _describe_scenario(plan)
     inputs = _describe_inputs(plan, plan.catalogue.input_facts)
     # One patient with a labelled study would change the unit, so a private model states none.
     unit = None if scenario.uses_dp_sgd else plan.label_unit
@@ -57,7 +57,15 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
     for twin in plan.shards:
         classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
         classes = classes[:: -1 if twin in scenario.data.permuted_labels else 1]
-        cards[twin] = {**shared, "input": inputs[twin], "twin": twin, "classes": classes}
+        card = {**common, "caveats": restrictions, "input": inputs[twin]}
+        if twin in plan.own_networks:
+            own = plan.for_twin(twin)
+            card = {
+                **_describe_scenario(own),
+                "caveats": restrictions,
+                "input": _describe_inputs(own, plan.catalogue.input_facts)[twin],
+            }
+        cards[twin] = {**card, "twin": twin, "classes": classes}
         if pooling := scenario.choose_pooling(classes, has_bags=unit != "image"):
             cards[twin]["pooling"] = {"unit": unit, **asdict(pooling)}
     return cards
@@ -124,7 +132,7 @@ def describe_public_model(plan: Plan, state: RunState, twin: str) -> dict[str, o
 
 
 def _describe_scenario(plan: Plan) -> dict[str, object]:
-    """Return the card entries on the network and the task, which all twins share."""
+    """Return the card entries on the network and the task."""
     scenario = plan.scenario
     layout = strip_extra_layout(plan.layout)
     sections = dump_sections(scenario, ("task", "model"))

@@ -22,7 +22,6 @@ from p2pftl.reporting.results.profiles import Profiles
 from p2pftl.scenario.federation import Federation, build_federation, profile_twins
 from p2pftl.scenario.methods import describe_method
 from p2pftl.scenario.plan import build_plan_from_federation
-from p2pftl.scenario.pretraining import describe_cache
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method
 
@@ -78,7 +77,7 @@ def preview_plan(scenario: Scenario) -> PlanPreview:
     filters = "on" if scenario.filters_updates else "off"
     security = f"{scenario.security.describe()}; update filter {filters}"
     method = describe_method(dump_method(scenario))
-    cache = describe_cache(scenario, plan.layout)
+    cache = plan.describe_cache()
     # other sources may have to make their images first, which takes long
     profiles = profile_twins(plan, with_pixels=isinstance(scenario.data.source, SiteSource))
     return PlanPreview(planned, method, packing, security, cache, profiles, wall_time, federation)

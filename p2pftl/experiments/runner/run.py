@@ -49,7 +49,6 @@ from p2pftl.scenario.actor_modules import list_actor_modules
 from p2pftl.scenario.federation import Federation, build_federation, profile_twins
 from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.pretraining import (
-    describe_cache,
     make_no_transfer_scenario,
     pin_pretrained_model,
 )
@@ -347,7 +346,7 @@ class _StageRunner:
             logs.close()
         except P2pftlError as error:
             outcome.note_recording_failures(str(error))
-        outcome.cache = describe_cache(plan.scenario, plan.layout)
+        outcome.cache = plan.describe_cache()
         if not outcome.ran_to_end:
             return outcome, {}
 

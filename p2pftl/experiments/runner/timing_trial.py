@@ -70,11 +70,13 @@ class RoundCosts:
 class TimingTrial:
     """A short benchmark of training and evaluation, used to predict how long a run will take.
 
-    The largest twin trains on one batch and scores a few images.
+    The largest twin trains the plan's common network on one batch, and scores a few images.
     """
 
     def __init__(self, plan: Plan) -> None:
         prepare_torch()
+        if plan.scenario.public_predictions:  # work on public images is counted as plain training
+            plan = plan.without_exchange()
         scenario = plan.scenario
         trained = [name for name in plan.shards if name not in plan.held_out_twins]
         self._plan = plan
@@ -86,7 +88,7 @@ class TimingTrial:
         )
         self._cohorts = self._factory.read_cohorts(self._name)
         memory_only = replace(scenario.feature_cache, disk=False)
-        self._scenario = replace(self._factory.scenario, feature_cache=memory_only)
+        self._scenario = replace(self._factory.scenario, feature_cache=memory_only, twins={})
 
     def measure_round(self, round: int) -> RoundCosts:
         """Measure how long training and evaluation take in a given round.

@@ -6,12 +6,14 @@ import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from statistics import fmean
 from typing import TYPE_CHECKING
 
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import find_feature_folder
+from p2pftl.scenario.cost import count_processed_images
 from p2pftl.scenario.plan import Plan
 
 if TYPE_CHECKING:
@@ -53,11 +55,11 @@ def describe_wall_time(plan: Plan, source: Plan | None, cores: int, actor_second
 
 
 def extrapolate_to_full_run(
-    plan: Plan, costs: Sequence[RoundCosts], cores: int
+    plan: Plan, costs: Mapping[str, Sequence[RoundCosts]], cores: int
 ) -> dict[str, float]:
     """Estimate the seconds that a whole run spends on training, evaluation and other work.
 
-    `costs` holds the measured costs of each round. The result has the wall time of each part.
+    `costs` holds each twin's measured costs by round. The result has the wall time of each part.
     """
     scenario = plan.scenario
     workers = plan.assign_worker_processes(cores).workers
@@ -82,8 +84,9 @@ def extrapolate_to_full_run(
         test_images + len(plan.left_out_samples)
     )
     traffic = plan.cost["messages"] * SECONDS_PER_MESSAGE + plan.cost["bytes"] / BYTES_PER_SECOND
+    feature_seconds = fmean(max(cost.feature_seconds for cost in one) for one in costs.values())
     parts = {
-        "feature extraction": images * max(cost.feature_seconds for cost in costs),
+        "feature extraction": images * feature_seconds,
         "training": estimate_seconds_per_core(training),
         "evaluation": estimate_seconds_per_core(evaluation),
         "messages": traffic / parallel,
@@ -96,17 +99,22 @@ def extrapolate_to_full_run(
 
 
 def _sum_twin_seconds(
-    plan: Plan, costs: Sequence[RoundCosts]
+    plan: Plan, costs: Mapping[str, Sequence[RoundCosts]]
 ) -> tuple[dict[str, float], dict[str, float]]:
     """Return each twin's seconds of training and of evaluation over all rounds."""
     training = defaultdict[str, float](float)
     evaluation = defaultdict[str, float](float)
-    for round, cost in enumerate(costs):
+    scenarios = {name: plan.scenario.for_twin(name) for name in plan.shards}
+    for round in range(plan.scenario.rounds):
         training_plan = plan.transfer.plan(round, plan.layout)
-        is_scored = (round + 1) % plan.settings.evaluate == 0 or round + 1 == len(costs)
+        is_scored = (round + 1) % plan.settings.evaluate == 0 or round == plan.last_round
         for name, shard in plan.shards.items():
+            cost = costs[name][round]
             if name not in plan.held_out_twins:
-                images = samples_seen(plan.scenario.training, training_plan, len(shard.train))
+                own = scenarios[name]
+                images = samples_seen(own.training, training_plan, len(shard.train))
+                if own.public_predictions:
+                    images = count_processed_images(own, training_plan, len(shard.train))
                 training[name] += cost.training.predict_seconds(images)
             if is_scored:
                 sizes = map(
@@ -117,19 +125,22 @@ def _sum_twin_seconds(
 
 
 def _estimate_stage(plan: Plan, cores: int) -> dict[str, float]:
-    """Estimate the duration of one training run by timing one or two sample rounds.
+    """Estimate the duration of one training run by timing each of its networks."""
+    rendering = _estimate_rendering(plan, cores) if plan.catalogue.synthetic else 0.0
+    costs = dict.fromkeys(plan.shards, _measure_rounds(plan))
+    costs |= {name: _measure_rounds(plan.for_twin(name)) for name in plan.own_networks}
+    return {"generating data": rendering} | extrapolate_to_full_run(plan, costs, cores)
 
-    The first round is timed, and also the last if it trains other layers.
-    """
+
+def _measure_rounds(plan: Plan) -> list[RoundCosts]:
+    """Return each round's costs. The first is timed, and the last if it trains other layers."""
     from p2pftl.experiments.runner.timing_trial import TimingTrial  # imports torch
 
-    rendering = _estimate_rendering(plan, cores) if plan.catalogue.synthetic else 0.0
     trial = TimingTrial(plan)
     phases = [plan.transfer.plan(round, plan.layout).phase for round in range(plan.scenario.rounds)]
     first = trial.measure_round(0)
     last = first if phases[-1] == phases[0] else trial.measure_round(len(phases) - 1)
-    costs = [first if phase == phases[0] else last for phase in phases]
-    return {"generating data": rendering} | extrapolate_to_full_run(plan, costs, cores)
+    return [first if phase == phases[0] else last for phase in phases]
 
 
 def _estimate_rendering(plan: Plan, cores: int) -> float:

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
     from p2pftl.learning.networks.flat_module import FlatModule
     from p2pftl.learning.training_loop import Objective
 
+PUBLIC_SPLIT = "public"
+"""The key of the public images among a twin's cohorts, if the twin sends predictions."""
+
 
 @dataclass(frozen=True)
 class Student:
@@ -61,6 +64,7 @@ class DistillationPolicy(Component, ABC):
 
     Attributes:
         shares_sums: whether the policy sends sums over images, which can be added across twins
+        sends_predictions: whether the policy is a `PublicPredictions`, which sends no parameters
         has_closed_form_head: whether the policy solves for the head instead of training it
         compares_pooling: whether that head may use key slices instead of the mean over a study
         uses_embeddings: whether the network must provide embeddings
@@ -89,6 +93,7 @@ class DistillationPolicy(Component, ABC):
     """
 
     shares_sums: ClassVar[bool] = False
+    sends_predictions: ClassVar[bool] = False
     has_closed_form_head: ClassVar[bool] = False
     compares_pooling: bool = False
     uses_embeddings: ClassVar[bool] = False
@@ -108,6 +113,13 @@ class DistillationPolicy(Component, ABC):
     def adapt_to_scenario(self, scenario: Any) -> DistillationPolicy:
         """Return this policy adapted to a scenario's task, model and privacy (default: as is)."""
         return self
+
+    def get_message_layout(self, layout: ParameterLayout) -> ParameterLayout:
+        """Return the last tensors of a twin's vector, to which messages refer; by default all.
+
+        Twins can exchange messages only if this layout is the same for both.
+        """
+        return layout
 
     def count_sent_values(self, shared: int, layout: ParameterLayout) -> int:
         """Count the values in a twin's largest message, by default the `shared` parameters."""

@@ -40,6 +40,8 @@ def describe_setup(history: RunHistory) -> str:
     size = f"{model['parameters']:,} parameters" if "parameters" in model else ""
     details = ", ".join(filter(None, (model.get("backbone"), size)))
     network = f"a network ({details})" if details else "a network"
+    if any(twin.network for twin in facts.twins.values()):
+        network = "unlike networks"
     verb = "fitted the last layer of" if state.records.last else "trained"
     first = (
         f"{format_count(count, 'twin')} of CT scanners {verb} {network} on {kind} {state.plan.goal}"
@@ -244,6 +246,8 @@ def _describe_exchange(state: RunState) -> str:
     how = _EXCHANGE_PHRASES.get(exchange, f"training and merging with {partners}")
     if exchange == "records" and facts.secure_aggregation:
         how = "adding up the twins' class statistics in a secure sum"
+    if "public_images" in facts.model:
+        how = f"training and exchanging predictions on public images with {partners}"
     article = "an" if topology[:1] in "aeiou" else "a"
     server = "" if facts.cloud else ", without a server,"
     words = (

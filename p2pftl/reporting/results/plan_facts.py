@@ -38,6 +38,7 @@ class TwinPlanInfo:
         device: settings of its simulated scanner, None without one
         domain: its own domain, whose `classes` may differ from those of other twins; "" if none
         left_out: whether its domain is left out of training
+        network: its network, or "" if all twins have the same. The same holds for `training`.
     """
 
     train: int | None = None
@@ -51,6 +52,8 @@ class TwinPlanInfo:
     domain: str = ""
     classes: Sequence[str] = ()
     left_out: bool = False
+    network: str = ""
+    training: str = ""
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,8 @@ def test_run_time_estimate_accounts_for_steps_evaluations_baseline_and_cores(
     settings = {"training": {"steps": 3, "batch": 1}, "evaluate": {"every": 4}}
     file = write(tmp_path, rounds=5, local_baseline=True, twins_per_actor=1, **settings)
     costs = [RoundCosts(LinearTimeModel(0.0, 1.0), LinearTimeModel(10.0, 0.0), 0.0)] * 5
-    parts = extrapolate_to_full_run(compile_plan(load_scenario(file, [])), costs, cores)
+    plan = compile_plan(load_scenario(file, []))
+    parts = extrapolate_to_full_run(plan, dict.fromkeys(plan.shards, costs), cores)
     assert parts["training"] == 5 * 3 * twins_per_core
     assert parts["evaluation"] == 2 * 2 * 10 * twins_per_core  # two splits, in rounds 4 and 5
     assert parts["baselines"] == parts["training"] + parts["evaluation"]

@@ -61,6 +61,7 @@ CASES: dict[str, dict[str, Any]] = {
     "dp-sgd-head": PRIVATE | {"transfer": "head"},
     "dp-sgd-own-network": PRIVATE | OWN,
     **{name: {"knowledge": name} for name in ("mutual", "distil")},
+    "fedmd": {"method": "fedmd", "knowledge": {"images": 8}, "twins": {"ct-01": OWN}},
     "scaffold": {"algorithm": "scaffold"},
     "lda": {"method": "fedavg", "knowledge": "lda", "transfer": "head"},
     "gossip_lda": {"method": "gossip_lda"},

@@ -32,6 +32,7 @@ _UNLISTED_DATA_FACTS = (
 _TRAINING_FACTS = ("aggregator", "mixing", "behind", "shared", "trained", "is_linear_probe")
 _MODEL_TITLES = {
     "behind": "values sent besides the model",
+    "public_images": "public images",
     "shared": "values shared",
     "trained": "parameters trained",
 }

@@ -98,6 +98,8 @@ def tabulate_data(run: RunRecord) -> Table:
     else:
         counts = (" / ".join(map(str, run.count_labels(name).values())) for name in names)
         columns[f">{' / '.join(run.classes)} "] = list(counts)
+    columns["network"] = [twin.network for twin in twins]
+    columns["training"] = [twin.training for twin in twins]
     columns["neighbours"] = [join_names(twin.neighbours) for twin in twins]
     table = _join_columns({title: cells for title, cells in columns.items() if any(cells)})
     return replace(table, caption=caption)

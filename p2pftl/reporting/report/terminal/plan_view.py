@@ -144,7 +144,14 @@ def _list_overview(
         yield "tests", tests
     if confounding := assess_site_confounding(facts.data.get("site_labels", {})):
         yield "sites", confounding.describe("is measured by the run")
-    yield "model", _describe_model(facts)
+    if "backbone" in facts.model:
+        yield "model", _describe_model(facts)
+    for key in ("network", "training"):
+        twins = list(facts.twins.items())[:MAX_PLAN_TWINS]
+        if lines := [f"{name}: {text}" for name, twin in twins if (text := getattr(twin, key))]:
+            yield key, "\n".join(lines)
+    if public := facts.model.get("public_images"):
+        yield "public images", f"{public}; twins send only their predictions for these"
     if settings := facts.model.get("settings"):
         yield "task", settings
     # Policies, privacy and security
@@ -165,7 +172,7 @@ def _list_overview(
     if security:
         yield "security", security
     if facts.attacks:
-        lines = (*facts.attack_script, "mean scores are those of the other twins")
+        lines = [*facts.attack_script, "mean scores are those of the other twins"]
         yield "attacks", "\n".join(lines)
     if tolerated := facts.robustness.get("tolerates"):
         yield "robust", "\n".join(tolerated)
