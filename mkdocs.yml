@@ -115,6 +115,7 @@ nav:
       - results/privacy.md
       - results/rescan.md
       - results/joining.md
+      - results/unlike.md
       - results/forgers.md
       - performance.md
   - security.md
