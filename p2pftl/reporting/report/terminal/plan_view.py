@@ -137,7 +137,14 @@ def _list_overview(
     yield "tests", format_test_sets(facts.data)
     if confounding := assess_site_confounding(facts.data.get("site_labels", {})):
         yield "sites", confounding.describe("is measured by the run")
-    yield "model", _describe_model(facts)
+    if "backbone" in facts.model:
+        yield "model", _describe_model(facts)
+    for key in ("network", "training"):
+        twins = list(facts.twins.items())[:MAX_PLAN_TWINS]
+        if lines := [f"{name}: {text}" for name, twin in twins if (text := getattr(twin, key))]:
+            yield key, "\n".join(lines)
+    if public := facts.model.get("public_images"):
+        yield "public images", f"{public}; twins send only their predictions for these"
     yield "task", facts.model.get("settings", "")
     # Policies, privacy and security
     policies = ", ".join(f"{key} {policy}" for key, policy in facts.policies.items())
@@ -156,7 +163,7 @@ def _list_overview(
             yield "sampling", f"{cloud['sampled']} of {len(facts.twins)} twins train in each round"
     yield "security", security
     if facts.attacks:
-        lines = (*facts.attack_script, "mean scores are those of the other twins")
+        lines = [*facts.attack_script, "mean scores are those of the other twins"]
         yield "attacks", "\n".join(lines)
     yield "robust", "\n".join(facts.robustness.get("tolerates", ()))
     # Predicted cost and execution
