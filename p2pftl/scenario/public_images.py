@@ -23,6 +23,7 @@ from p2pftl.data.cache.decode_cache import DecodeCache, ListedFile
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, SampleIdentity, Shard
 from p2pftl.data.colour import repeat_as_rgb
 from p2pftl.data.columns import Columns
+from p2pftl.data.datasets.source import UserDatasets
 from p2pftl.data.dicom.decoders import SliceDecoder
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patient_alone
@@ -97,7 +98,10 @@ def read_public_images(folder: str | None, source: DataSource) -> Cohort:
 
 def read_distillation_images(policy: PublicPredictions, source: DataSource) -> Cohort:
     """Read the public images that twins predict. See `read_public_images` for the errors."""
-    cohort = read_public_images(policy.public, source)
+    if isinstance(source, UserDatasets):
+        cohort = source.read_public_items()
+    else:
+        cohort = read_public_images(policy.public, source)
     return cohort.select(_spread_rows(len(cohort), policy.images))
 
 
@@ -115,8 +119,11 @@ def fit_to_public_images(
         images = read_distillation_images(policy, source)
         if policy.public:
             check_images_are_public(images.identities, identify_samples(catalogue))
-    place = f"the folder {Path(policy.public).name}" if policy.public else "synthetic CT"
-    checksum = hashlib.sha256(images.pixels.tobytes()).hexdigest()[:8]
+        place = f"the folder {Path(policy.public).name}" if policy.public else "synthetic CT"
+        if isinstance(source, UserDatasets):
+            refuse_public_patients(source.count_public_copies())
+            place = "your public dataset"
+    checksum = hashlib.sha256(images.images().tobytes()).hexdigest()[:8]
     origin = f"{len(images):,} of {place}, checksum {checksum}"
     return replace(policy, shape=(len(images), len(catalogue.classes)), origin=origin)
 

@@ -87,6 +87,32 @@ def list_datasets(datasets: Sequence[SiteDataset], *, is_classified: bool) -> Ca
     )
 
 
+def list_public_items(
+    datasets: Sequence[SiteDataset], shape: tuple[int, ...]
+) -> list[DatasetSample]:
+    """Return the samples of public datasets, whose inputs must have the given shape.
+
+    Raises:
+        DataError: E331 if an input has another shape, or is drawn at random
+    """
+    for one in datasets:
+        if one.survey.is_random or any(item.shape != shape for item in one.survey.items):
+            problem = f"each item must be a fixed input of the shape {list(shape)}, with any label"
+            fix = "return (input, 0), with the transforms of your test set"
+            raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=one.name, fix=fix)
+    return [
+        DatasetSample(one.name, index, 0, "")
+        for one in datasets
+        for index in range(len(one.dataset))
+    ]
+
+
+def count_copies(public: Sequence[SiteDataset], others: Sequence[SiteDataset]) -> int:
+    """Count the public items whose input is also in one of the other datasets."""
+    known = {item.copy_key for one in others for item in one.survey.items} - {b""}
+    return sum(item.copy_key in known for one in public for item in one.survey.items)
+
+
 def _check_sites(datasets: Sequence[SiteDataset]) -> None:
     """Check that the validation and test sets have the sites of the training sets."""
     sites = collect_values((one.argument, one.site) for one in datasets)

@@ -20,7 +20,7 @@ class ItemFacts(NamedTuple):
 
     Attributes:
         digest: hash of the whole item
-        copy_key: hash of the input and the target, which copies of the item share
+        copy_key: hash of the input, or empty if other inputs may equal it by chance
         label: the target if it is a class index, else None
         patient: the third value of the item, or its entry "patient"
         shape: shape of the input
@@ -61,7 +61,7 @@ def inspect_item(item: object, batch: object) -> ItemFacts:
     is_distinctive = inputs.numel() >= MIN_COPY_VALUES or inputs.frac().count_nonzero() >= 3
     return ItemFacts(
         hash_content(batch),
-        hash_content(pair) if is_distinctive else b"",
+        hash_content(inputs) if is_distinctive else b"",
         _find_label(item, targets),
         _find_patient(item),
         tuple(inputs.shape[1:]),

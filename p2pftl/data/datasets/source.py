@@ -48,6 +48,8 @@ class UserDatasets(DataSource):
             patients of `build`
         build_test: FILE:FUNCTION that returns the test data, or null to hold out patients of
             `build`. One dataset is a test set for all sites
+        build_public: FILE:FUNCTION that returns the public dataset of `fedmd`. Its items are like
+            those of `build`, but their labels are ignored
         is_classified: whether the task is classification; not a key of the file
         item_shape: see `DataSource`; not a key of the file
         built: the results of the functions; not a key of the file
@@ -56,6 +58,7 @@ class UserDatasets(DataSource):
     build: Annotated[UserFunction, FunctionOrName()]
     build_validation: Annotated[UserFunction | None, FunctionOrName()] = None
     build_test: Annotated[UserFunction | None, FunctionOrName()] = None
+    build_public: Annotated[UserFunction | None, FunctionOrName()] = None
     is_classified: bool = field(default=True, compare=False, metadata={"key": False})
     item_shape: tuple[int, ...] = field(default=(), compare=False, metadata={"key": False})
     built: Any = field(
@@ -89,10 +92,14 @@ class UserDatasets(DataSource):
         return replace(self, is_classified=scenario.task.is_classifier)
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
-        """Yield folds beside a test set, and scripted changes of the images and labels."""
+        """Yield the settings that need other data, or that change the images and labels."""
         if scenario.data.folds and self.build_test:
             problem = "cross-validation would train on the items of the given test set"
             yield Conflict("data.folds", problem, "leave out either the folds or the test set")
+        if (policy := scenario.public_predictions) and (policy.public or not self.build_public):
+            problem = "the public inputs need the transforms of your datasets"
+            fix = "give them as a dataset, in data.build_public or in Python as public="
+            yield Conflict("knowledge", problem, fix)
         for name, twin in scenario.twins.items():
             if twin.rescan and (twin.kernel or twin.dose != 1 or twin.hu_offset):
                 fix = "change the items in that site's dataset, and add rescan: false"
@@ -115,7 +122,8 @@ class UserDatasets(DataSource):
             ScenarioError: E128 if a closed-form head would see one draw of random transforms
         """
         _check_split(scenario.data.split, catalogue)
-        if self.is_classified and not scenario.model.is_custom:
+        models = (scenario.model, *scenario.own_models.values())
+        if self.is_classified and not all(model.is_custom for model in models):
             _check_images(catalogue.input_facts)
         datasets = self._build_datasets()
         is_random = any(one.survey.is_random for one in datasets if one.argument == "data")
@@ -134,6 +142,27 @@ class UserDatasets(DataSource):
 
         listed = cast("Sequence[DatasetSample]", samples)
         return make_cohort(self._build_datasets(), listed, self.item_shape)
+
+    def read_public_items(self) -> Cohort:
+        """Return the items of `build_public`.
+
+        Raises:
+            DataError: E3xx if they are random, or unlike the other items
+        """
+        from p2pftl.data.datasets.catalogue import list_public_items
+        from p2pftl.data.datasets.cohort import make_cohort
+
+        assert self.build_public is not None
+        public = _build(self.build_public, "public")
+        samples = list_public_items(public, self.item_shape)
+        return make_cohort(public, samples, self.item_shape)
+
+    def count_public_copies(self) -> int:
+        """Count the items of `build_public` whose input is also in another dataset."""
+        from p2pftl.data.datasets.catalogue import count_copies
+
+        assert self.build_public is not None
+        return count_copies(_build(self.build_public, "public"), self._build_datasets())
 
     def describe_preprocessing(self) -> dict[str, object]:
         return {"stretch": False}

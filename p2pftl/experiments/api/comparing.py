@@ -36,6 +36,7 @@ def compare(
     data: object = None,
     validation: object = None,
     test: object = None,
+    public: object = None,
     train: Callable[..., object] | str | None = None,
     evaluate: Callable[..., object] | str | Mapping[str, object] | None = None,
     monitor: Mapping[str, Literal["max", "min"]] | None = None,
@@ -79,7 +80,7 @@ def compare(
     source = scenario if isinstance(scenario, Mapping | None) else Path(scenario).expanduser()
     # The comparison takes command-line options, so convert the Python arguments to that form.
     settings |= {"model": model, "data": data, "validation": validation, "test": test}
-    settings |= {"train": train, "evaluate": evaluate, "monitor": monitor}
+    settings |= {"public": public, "train": train, "evaluate": evaluate, "monitor": monitor}
     with (
         resolve_scenario_arguments(source, settings, executor) as (file, overrides),
         restore_torch_settings(),

@@ -13,7 +13,12 @@ from p2pftl.experiments.api.images import ShapedArray
 if TYPE_CHECKING:
     from p2pftl.data.datasets.site_dataset import SiteDataset
 
-_KEYS = {"data": "build", "validation": "build_validation", "test": "build_test"}
+_KEYS = {
+    "data": "build",
+    "validation": "build_validation",
+    "test": "build_test",
+    "public": "build_public",
+}
 # Keys of `data` that apply to any source.
 _SPLIT_KEYS = (
     "split",
@@ -68,7 +73,8 @@ def describe_datasets(
     """Return the section `data` for the user's datasets, and the settings that name the twins.
 
     Args:
-        arguments: the values of "data", "validation" and "test"; the last two may be None
+        arguments: the values of "data", "validation", "test" and "public". Only the first is
+            never None.
         scenario: content of the scenario, whose keys on splitting are kept
         topology: the argument `topology`, or None
 

@@ -33,6 +33,7 @@ def run(
     data: object = None,
     validation: object = None,
     test: object = None,
+    public: object = None,
     train: Callable[..., object] | str | None = None,
     evaluate: Callable[..., object] | str | Mapping[str, object] | None = None,
     monitor: Mapping[str, Literal["max", "min"]] | None = None,
@@ -67,6 +68,7 @@ def run(
             patients.
         test: a test set on which every twin is scored, or site -> that site's test set. None holds
             out a fifth of each site's patients.
+        public: the public dataset of the method fedmd. Its labels are ignored.
         train: your own `train(network, loader, round)`, which changes the network in place and may
             return the mean loss. See `p2pftl.policies.TrainingRound`. None uses p2pftl's loop.
         evaluate: your own `evaluate(network, loader)`, which returns a dictionary of numbers, or
@@ -108,7 +110,7 @@ def run(
     elif isinstance(source, Path) and folder:
         check_outside_scenario(folder, source, "run")
     settings |= {"model": model, "data": data, "validation": validation, "test": test}
-    settings |= {"train": train, "evaluate": evaluate, "monitor": monitor}
+    settings |= {"public": public, "train": train, "evaluate": evaluate, "monitor": monitor}
     with (
         grant_trust(trust),
         resolve_scenario_arguments(source, settings, executor, resume=resume) as provided,

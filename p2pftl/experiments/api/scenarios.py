@@ -19,6 +19,11 @@ from p2pftl.scenario.parsing.yaml_text import parse_yaml, read_document, use_in_
 
 DEFAULT_SCENARIO = {"name": "python", "rounds": 10, "topology": {"use": "complete"}}
 DEFAULT_TRAINING = {"training": {"optimizer": "adam", "lr": 0.001}}  # of p2pftl's own loop
+_WITH_FILES = {
+    "validation": "for files, use a column split; for a fraction, set data.validation",
+    "test": "for files, use a column split; for a fraction, set data.test",
+    "public": "for files, name their folder in knowledge.public",
+}
 
 
 @contextmanager
@@ -47,7 +52,7 @@ def resolve_scenario_arguments(
         problem = f"unknown executor {executor}"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="allowed: local, ray")
     settings = _name_own_functions(settings)
-    datasets = {key: settings.pop(key, None) for key in ("data", "validation", "test")}
+    datasets = {key: settings.pop(key, None) for key in ("data", "validation", "test", "public")}
     _check_datasets(datasets, has_scenario=scenario is not None)
     objects: list[GivenObject] = []
     if scenario is None:
@@ -92,11 +97,10 @@ def _name_own_functions(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _check_datasets(datasets: Mapping[str, object], *, has_scenario: bool) -> None:
-    for key in ("validation", "test"):
-        held_out = datasets[key]
-        if held_out is not None and not all(map(holds_datasets, (datasets["data"], held_out))):
+    for key, fix in _WITH_FILES.items():
+        extra = datasets[key]
+        if extra is not None and not all(map(holds_datasets, (datasets["data"], extra))):
             problem = f"`{key}` must be a dataset, and needs datasets in `data`"
-            fix = f"for files, mark the images in a column split; for a fraction, set data.{key}"
             raise UsageError(codes.INVALID_OPTIONS, problem, where=key, fix=fix)
     if not has_scenario and datasets["data"] is None:
         fix = 'pass data={"north": dataset, "south": dataset}, or a scenario'

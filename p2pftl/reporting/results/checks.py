@@ -230,7 +230,7 @@ def _describe_undefined_scores(run: Evidence) -> str:
     metric = run.state.metrics.leading
     key = metric.tested_key
     rows = run.state.honest_twin_statuses
-    names = [row.name for row in rows if row.metrics.get("test", {}).get(key, 0) is None]
+    names = {row.name for row in rows if row.metrics.get("test", {}).get(key, 0) is None}
     problem = f"the test {key} of {abbreviate_names(names)} is undefined or not finite"
     return f"{problem}, so the result leaves it out" if names else ""
 

@@ -277,6 +277,35 @@ def test_held_out_sets_must_say_whether_they_need_the_collate_function_of_the_da
     assert ((torch.cat(SEEN) * 255).frac() > 0.01).any()  # the inputs have 256 levels
 
 
+def test_unlike_networks_distil_from_a_public_dataset_of_other_items() -> None:
+    def make_rows(count: int, seed: int) -> tuple[Tensor, Tensor]:
+        rows = torch.randn(count, 6, generator=torch.Generator().manual_seed(seed))
+        return rows, (rows[:, 0] > 0).long()
+
+    # The site "small" has seen one class only, so it can learn the other only from its neighbour.
+    rows, labels = make_rows(40, 1)
+    run_fedmd = partial(
+        train,
+        model=lambda: nn.Sequential(nn.Linear(6, 2)),
+        twins={"small": {"model": Recording(6), "training": {"batch": 8}}},
+        data={"large": make_rows(400, 0), "small": (rows[labels == 0], labels[labels == 0])},
+        test=make_rows(100, 2),
+        training={"lr": 0.05, "batch": 16},
+        rounds=4,
+    )
+    public = make_rows(200, 3)[0], torch.zeros(200)
+    scores = {}
+    for method in ("fedmd", "local"):
+        model = run_fedmd(method=method, public=public).twin("small").model()
+        assert isinstance(model[0], Recording)
+        inputs, truth = make_rows(100, 2)
+        scores[method] = (model(inputs).argmax(1) == truth).float().mean()
+    assert scores["fedmd"] > scores["local"] + 0.15
+    for wrong, code in ((None, "E128"), (make_rows(400, 0), "E306"), (draw(0), "E331")):
+        with pytest.raises(P2pftlError, match=code):
+            run_fedmd(method="fedmd", public=wrong)
+
+
 def test_folds_are_refused_beside_a_given_test_set() -> None:
     with pytest.raises(P2pftlError, match=r"E128.*cross-validation"):
         p2pftl.compare(model=Net, data=make_sites(), test=draw(5), folds=2)

@@ -182,6 +182,15 @@ def test_each_twin_keeps_its_own_state_and_gets_a_new_network_and_order() -> Non
     assert {len(own) for own in orders.values()} == {6}
 
 
+def test_own_loop_gets_the_training_settings_of_its_twin() -> None:
+    def record(network: nn.Module, loader: Any, round: TrainingRound) -> None:
+        RECORDS.append((round.twin, round.lr, [len(batch[0]) for batch in loader]))
+
+    twins = {"a": {"training": {"steps": 2, "batch": 3, "lr": 0.5}}}
+    run_own(train=record, twins=twins, rounds=1, training={"lr": 0.1})
+    assert sorted(RECORDS) == [("a", 0.5, [3, 3]), ("b", 0.1, [16, 16, 8]), ("c", 0.1, [16])]
+
+
 def test_kept_optimizer_takes_a_new_rate_and_otherwise_continues_with_its_own() -> None:
     def record(network: nn.Module, loader: Any, round: TrainingRound) -> None:
         by_round = torch.optim.SGD(network.parameters(), 1 / round.number)
