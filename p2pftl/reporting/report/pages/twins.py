@@ -98,11 +98,17 @@ def tabulate_data(run: RunRecord) -> Table:
     else:
         counts = (" / ".join(map(str, run.count_labels(name).values())) for name in names)
         columns[f">{' / '.join(run.classes)} "] = list(counts)
-    columns["network"] = [twin.network for twin in twins]
-    columns["training"] = [twin.training for twin in twins]
     columns["neighbours"] = [join_names(twin.neighbours) for twin in twins]
     table = _join_columns({title: cells for title, cells in columns.items() if any(cells)})
     return replace(table, caption=caption)
+
+
+def tabulate_networks(run: RunRecord) -> Table:
+    """Tabulate the networks and training settings in which twins differ, if there are any."""
+    twins = [run.facts.get_twin(name) for name in run.listed_twins]
+    columns = {key: [getattr(twin, key) for twin in twins] for key in ("network", "training")}
+    differing = {title: cells for title, cells in columns.items() if any(cells)}
+    return _join_columns({"twin": run.listed_twins, **differing} if differing else {})
 
 
 def tabulate_sites(run: RunRecord) -> Table:
