@@ -164,7 +164,7 @@ def train_with_function(
         state = round._finish()
         _check_constants(model, network)
         tensors = dict(network.named_parameters()) | dict(network.named_buffers())
-        changed = {name: tensors[name].float().numpy(force=True) for name in trained}
+        changed = {name: tensors[name].detach().float().cpu().numpy() for name in trained}
         vector = model.layout.flatten(model.layout.unflatten(start) | changed)
     if not (math.isfinite(loss or 0.0) and np.isfinite(vector).all()):
         problem = f"{twin}, round {number}: training diverged (loss or weights are not finite)"
@@ -305,7 +305,7 @@ def _get_dataset(model: FlatModule, cohort: Cohort) -> tuple[Dataset[Any], Any]:
 def _convert_to_arrays(state: object) -> Any:
     """Copy a nested state to the plain values and arrays that a checkpoint can hold."""
     if isinstance(state, Tensor):
-        return {_TENSOR: state.numpy(force=True).copy()}
+        return {_TENSOR: state.detach().cpu().numpy().copy()}
     if isinstance(state, Mapping):
         return {key: _convert_to_arrays(part) for key, part in state.items()}
     if isinstance(state, list | tuple):

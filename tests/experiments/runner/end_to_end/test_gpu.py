@@ -11,6 +11,7 @@ import torch
 from safetensors.numpy import load
 from typer.testing import CliRunner
 
+import p2pftl
 from p2pftl.core import codes
 from p2pftl.learning.config import ComputeSettings
 from p2pftl.learning.networks.precision import choose_precision
@@ -88,6 +89,17 @@ def test_run_on_simulated_gpu_matches_cpu_results(folder: Path, case: str) -> No
                 tensors[key], values, atol=1e-6 * slack, err_msg=f"{name} {key}"
             )
     assert found.summary["mean"] == pytest.approx(expected.summary["mean"], abs=1e-5 * slack)
+
+
+@pytest.mark.slow
+def test_own_dataset_and_functions_on_simulated_gpu_match_cpu_results(tmp_path: Path) -> None:
+    scenario = Path(__file__).parents[4] / "examples/projects/table.yaml"
+    settings = {"rounds": 2, "incidents": [], "local_baseline": False, "report": False}
+    expected = p2pftl.run(scenario, **settings, compute={"device": "cpu"}, out=tmp_path / "cpu")
+    with use_gpu() as gpu:
+        found = p2pftl.run(scenario, **settings, compute={"device": "cuda"}, out=tmp_path / "cuda")
+    assert gpu.backward_passes
+    assert found.summary["mean"] == pytest.approx(expected.summary["mean"], abs=1e-3)
 
 
 @pytest.mark.slow
