@@ -23,12 +23,14 @@ if TYPE_CHECKING:
     from p2pftl.learning.networks.flat_module import FlatModule
 
 
+# The function is valid Python even on the command line, which prints an error on one line.
 _USE_TRAINER = """pass this function as train=, or name it in training.function:
 
 def train(network, loader, round):
-    trainer = lightning.Trainer(max_epochs=1, logger=False, enable_checkpointing=False,
-                                enable_progress_bar=False, accelerator=round.device.type, devices=1)
-    trainer.fit(network, loader)"""
+    lightning.Trainer(
+        max_epochs=1, logger=False, enable_checkpointing=False, accelerator=round.device.type,
+        devices=1,
+    ).fit(network, loader)"""
 
 
 @dataclass(frozen=True)
