@@ -80,6 +80,8 @@ class ErrorHandlingGroup(TyperGroup):
                 code = super().invoke(ctx)
             flush_stdout()
         except P2pftlError as error:
+            if os.environ.get(DEBUG_VARIABLE) == "1":
+                print_text(traceback.format_exc(), sys.stderr)
             _print_error(str(error))
             # After exit code 2, systemd leaves a node to its operator instead of restarting it.
             raise typer.Exit(1 if error.code == codes.RAY_DIED else 2) from None

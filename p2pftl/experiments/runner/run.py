@@ -152,8 +152,8 @@ def run_scenario(
                 folder.remove_unstarted_run()
                 raise
             if isinstance(error, P2pftlError):
-                fix = f"{error.fix}, then {hint}" if error.fix else hint
-                raise type(error)(error.code, error.problem, where=error.where, fix=fix) from None
+                error.fix = f"{error.fix}, then {hint}" if error.fix else hint
+                raise
             notices.info(hint)
             raise
         if interrupts.stop_requested and not is_complete(folder.path, scenario):

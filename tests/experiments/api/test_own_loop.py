@@ -342,6 +342,20 @@ def test_mistake_in_own_functions_gets_one_error(changes: dict[str, Any], error:
         assert file.is_dir() or b"Jane Doe" not in file.read_bytes()
 
 
+def test_text_of_an_exception_is_only_in_the_traceback_that_the_user_asks_for(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    source = (EXAMPLES / "table.py").read_text()
+    Path("table.py").write_text(source.replace("round.lr,", "{}['Jane ' + 'Doe'],"))
+    Path("table.yaml").write_text((EXAMPLES / "table.yaml").read_text())
+    for debug in ("", "1"):
+        monkeypatch.setenv("P2PFTL_DEBUG", debug)
+        command = ["run", "table.yaml", "--executor=local", "--no-report", f"--out=run{debug}"]
+        result = CliRunner().invoke(app, command)
+        assert result.exit_code == 2
+        assert ("Jane Doe" in result.output) == bool(debug)
+
+
 def test_diverged_own_training_is_rejected_and_does_not_reach_the_neighbours() -> None:
     def diverge(network: TwoInputs, loader: Any, round: TrainingRound) -> None:
         train(network, loader, round)
@@ -360,7 +374,7 @@ class WithStep(Net):
 @pytest.mark.parametrize("model", [WithStep, lambda: nn.Sequential(WithStep())])
 def test_training_step_is_refused_unless_the_user_gives_a_training_function(model: Any) -> None:
     start = partial(p2pftl.run, model=model, data=make_sites(), rounds=1, report=False)
-    with pytest.raises(P2pftlError, match=r"(?s)E128 model: .*training_step.*trainer\.fit"):
+    with pytest.raises(P2pftlError, match=r"(?s)E128 model: .*training_step.*Trainer.*\.fit"):
         start(out="refused")
     assert start(train=train_classifier).summary["status"] == "done"
 
