@@ -21,3 +21,9 @@ __all__ = [
     "UsageError",
     "codes",
 ]
+
+# A traceback names each class as users import it. Ray can pickle a class by that name only once
+# this module is imported, so the name must not be set earlier.
+for _class in P2pftlError.__subclasses__():
+    if _class.__name__ in __all__:
+        _class.__module__ = __name__

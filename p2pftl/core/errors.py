@@ -82,11 +82,6 @@ class UsageError(P2pftlError):
     """The command cannot run with these options or in this environment (E6xx)."""
 
 
-# A traceback names each class as users import it.
-for _class in (P2pftlError, *P2pftlError.__subclasses__()):
-    _class.__module__ = "p2pftl.errors"
-
-
 def suggest_name(found: str, allowed: Iterable[str]) -> str:
     """Return a hint for the unknown name `found`: "did you mean rounds?" or "allowed: a, b, c"."""
     options = sorted(set(allowed))
