@@ -25,8 +25,6 @@ from pathlib import Path
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
 from typing import Any
 
-import numpy as np
-
 MAX_ITEMS = 10_000  # a larger array or container is taken for data
 _PLAIN_TYPES = (str, bytes, int, float, complex, type(None))
 _PARTS_BY_TYPE = {
@@ -74,12 +72,14 @@ def is_library(module: str | None) -> bool:
 
 def _list_parts(value: Any) -> Iterable[object]:
     """Return the values that make up `value`."""
-    torch = sys.modules.get("torch")  # without it, no value is a tensor
+    # No value can be an array or a tensor before these slow libraries are imported.
+    numpy = sys.modules.get("numpy")
+    torch = sys.modules.get("torch")
     if isinstance(value, ModuleType):
         return [value.__name__]
     if callable(value) and isinstance(getattr(value, "fingerprint", None), str):
         return [value.fingerprint]
-    if isinstance(value, np.ndarray) or (torch and isinstance(value, torch.Tensor)):
+    if (numpy and isinstance(value, numpy.ndarray)) or (torch and isinstance(value, torch.Tensor)):
         return _describe_array(value, MAX_ITEMS)
     if torch and isinstance(value, torch.nn.Module):
         return _list_layer_parts(value, torch.Tensor)
@@ -123,7 +123,7 @@ def _describe_array(array: Any, max_items: float) -> Iterator[object]:
     yield f"{array.dtype}{tuple(array.shape)}{getattr(array, 'requires_grad', '')}"
     if math.prod(array.shape) > max_items:
         return
-    if isinstance(array, np.ndarray):
+    if hasattr(array, "tobytes"):  # a NumPy array
         yield array.tolist() if array.dtype.hasobject else array.tobytes()
     elif not array.is_meta:
         values = array.detach().cpu().to_dense()
