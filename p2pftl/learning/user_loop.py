@@ -12,7 +12,7 @@ from __future__ import annotations
 import copy
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -36,98 +36,8 @@ from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import OptimizerState, TrainingDiverged
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.training_loop import TrainingKey, TrainingResult, use_isolated_random_state
+from p2pftl.learning.training_round import FUNCTION_KEY, TrainingRound
 from p2pftl.learning.transfer import TrainingPlan
-
-_TRAIN = "training.function"
-_TENSOR = "torch.Tensor"  # the only key of a mapping that stands for a tensor in a checkpoint
-
-
-class TrainingRound:
-    """The third argument of a user's `train(network, loader, round)`.
-
-    Attributes:
-        number: the round, counted from 1
-        twin: name of the twin that trains
-        device: the device that the network is on. The batches are on the CPU.
-    """
-
-    def __init__(
-        self, key: TrainingKey, lr: float, network: nn.Module, saved: OptimizerState
-    ) -> None:
-        self.number = key[2] + 1
-        self.twin = key[1]
-        self.device = next(network.parameters()).device
-        self._lr = lr
-        self._network = network
-        self._state = dict(saved)
-        self._kept: Sequence[Any] | None = None
-        self._is_lr_read = False
-
-    @property
-    def lr(self) -> float:
-        """The twin's `training.lr`."""
-        self._is_lr_read = True
-        return self._lr
-
-    def keep(self, *objects: Any) -> None:
-        """Restore objects from this twin's previous round, and save them when `train` returns.
-
-        Create all objects first, and pass them in one call, in the same order in every round. If
-        an optimizer is created with another rate or setting than before, the new value holds.
-
-        Args:
-            objects: objects with `state_dict` and `load_state_dict`, such as an optimizer and its
-                scheduler, or dictionaries of tensors, arrays, numbers and texts
-
-        Raises:
-            ScenarioError: E140 for a second call, another number of objects than before, or a
-                part of the network
-        """
-        saved = self._state.get("kept", [])
-        # A scheduler that is created after its optimizer was restored would reset the rate.
-        if self._kept is not None or len(saved) not in (0, len(objects)):
-            problem = "round.keep must be called once in each round, with the same objects"
-            fix = "create all objects first, and then call round.keep(optimizer, scheduler)"
-            raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
-        self._refuse_network(objects)
-        self._kept = objects
-        created = _convert_to_arrays([*map(_drop_parameters, _list_groups(objects))])
-        for kept, state in zip(objects, saved, strict=False):
-            restore = kept.update if isinstance(kept, dict) else kept.load_state_dict
-            restore(_convert_to_tensors(state))
-        earlier = self._state.get("created", [])
-        for group, now, before in zip(_list_groups(objects), created, earlier, strict=False):
-            changed = {key: one for key, one in now.items() if repr(one) != repr(before.get(key))}
-            group.update(_convert_to_tensors(changed))
-        self._state["created"] = created
-
-    def _refuse_network(self, objects: Sequence[Any]) -> None:
-        own = {*self._network.parameters()}
-        if any(own & {*one.parameters()} for one in objects if isinstance(one, nn.Module)):
-            problem = "round.keep got the network or a part of it, which would undo each merge"
-            fix = "leave it out; to keep layers at their twin, use transfer: fedper or fedbn"
-            raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
-
-    def _finish(self) -> OptimizerState:
-        """Return the state for the next round, after checking that no setting was ignored."""
-        rate = self._lr
-        if rate != TrainingConfig.lr and not self._is_lr_read:
-            problem = f"the function does not read round.lr, so the rate {rate:g} has no effect"
-            fix = "pass round.lr to the optimizer, or leave training.lr out"
-            raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
-        if self._kept is not None:
-            states = [one if isinstance(one, dict) else one.state_dict() for one in self._kept]
-            self._state["kept"] = _convert_to_arrays(states)
-        return self._state
-
-
-def _list_groups(objects: Sequence[Any]) -> list[dict[str, Any]]:
-    """Return the parameter groups of all optimizers among `objects`."""
-    return [group for one in objects for group in getattr(one, "param_groups", ())]
-
-
-def _drop_parameters(group: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in group.items() if key != "params"}
 
 
 def train_with_function(
@@ -157,11 +67,11 @@ def train_with_function(
     dataset, collate_fn = _get_dataset(model, cohort)
     sampler = _ShuffledBatches(len(cohort), batches, training_config.batch)
     loader = _RoundLoader(dataset, batch_sampler=sampler, collate_fn=collate_fn)
-    with _isolate(model, cohort, derive_seed(seed, "train", twin, number), _TRAIN):
+    with _isolate(model, cohort, derive_seed(seed, "train", twin, number), FUNCTION_KEY):
         network = _copy_network(model, start, trained)
         round = TrainingRound(key, training_config.lr, network, state or {})
         loss = _read_loss(training_config.function.import_function()(network, loader, round))
-        state = round._finish()
+        state = round.finish()
         _check_constants(model, network)
         tensors = dict(network.named_parameters()) | dict(network.named_buffers())
         changed = {name: tensors[name].detach().float().cpu().numpy() for name in trained}
@@ -233,7 +143,7 @@ def _check_constants(model: FlatModule, network: nn.Module) -> None:
         if not torch.equal(state[name].to(constant), constant):
             problem = f"the function changes {name}, which is frozen, so the change would be lost"
             fix = "build it with requires_grad=True, and use a transfer policy that trains it"
-            raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
+            raise ScenarioError(codes.USER_CODE_FAILED, problem, where=FUNCTION_KEY, fix=fix)
 
 
 def _read_loss(result: Any) -> float | None:
@@ -243,7 +153,7 @@ def _read_loss(result: Any) -> float | None:
         return float(torch.as_tensor(result, dtype=torch.float64).detach())
     problem = f"the function returns a {type(result).__name__}"
     fix = "change the given network in place, and return the mean loss or nothing"
-    raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
+    raise ScenarioError(codes.USER_CODE_FAILED, problem, where=FUNCTION_KEY, fix=fix)
 
 
 @dataclass(frozen=True)
@@ -300,31 +210,3 @@ def _get_dataset(model: FlatModule, cohort: Cohort) -> tuple[Dataset[Any], Any]:
     if isinstance(cohort, DatasetCohort):
         return cohort.dataset, cohort.collate_fn
     return _ReadImages(cohort, model), default_collate
-
-
-def _convert_to_arrays(state: object) -> Any:
-    """Copy a nested state to the plain values and arrays that a checkpoint can hold."""
-    if isinstance(state, Tensor):
-        return {_TENSOR: state.detach().cpu().numpy().copy()}
-    if isinstance(state, Mapping):
-        return {key: _convert_to_arrays(part) for key, part in state.items()}
-    if isinstance(state, list | tuple):
-        parts = [*map(_convert_to_arrays, state)]
-        return parts if isinstance(state, list) else tuple(parts)
-    is_array = isinstance(state, np.ndarray | np.generic) and state.dtype != object
-    if is_array or isinstance(state, str | bytes | int | float | None):
-        return copy.copy(state)
-    problem = f"round.keep cannot save a {type(state).__name__}, since checkpoints hold no pickle"
-    fix = "keep only tensors, arrays, numbers and texts, or objects whose state_dict holds them"
-    raise ScenarioError(codes.USER_CODE_FAILED, problem, where=_TRAIN, fix=fix)
-
-
-def _convert_to_tensors(state: Any) -> Any:
-    """Return a copy of the state that `_convert_to_arrays` has converted."""
-    if isinstance(state, dict):
-        if state.keys() == {_TENSOR}:
-            return torch.tensor(state[_TENSOR])
-        return {key: _convert_to_tensors(part) for key, part in state.items()}
-    if isinstance(state, list | tuple):
-        return type(state)(map(_convert_to_tensors, state))
-    return copy.copy(state)

@@ -46,7 +46,7 @@ _EXPORTS = {
     "learning.tasks.interfaces": ["DataShape", "TaskPolicy", "TwinSetup"],
     "learning.tasks.network_task": ["NetworkTask"],
     "learning.transfer": ["PartialTransfer", "Phase", "TrainingPlan", "Transfer"],
-    "learning.user_loop": ["TrainingRound"],
+    "learning.training_round": ["TrainingRound"],
     "policies.attacks.interfaces": ["Attack", "AttackerView", "TriggerAttack"],
     "policies.robust": ["RobustAggregator"],
     "topology.graph": ["Topology", "TopologyPolicy", "build_static_topology", "resolve_twin_names"],

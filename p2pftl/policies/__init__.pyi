@@ -42,11 +42,11 @@ from p2pftl.learning.tasks.interfaces import DataShape as DataShape
 from p2pftl.learning.tasks.interfaces import TaskPolicy as TaskPolicy
 from p2pftl.learning.tasks.interfaces import TwinSetup as TwinSetup
 from p2pftl.learning.tasks.network_task import NetworkTask as NetworkTask
+from p2pftl.learning.training_round import TrainingRound as TrainingRound
 from p2pftl.learning.transfer import PartialTransfer as PartialTransfer
 from p2pftl.learning.transfer import Phase as Phase
 from p2pftl.learning.transfer import TrainingPlan as TrainingPlan
 from p2pftl.learning.transfer import Transfer as Transfer
-from p2pftl.learning.user_loop import TrainingRound as TrainingRound
 from p2pftl.policies.attacks.interfaces import Attack as Attack
 from p2pftl.policies.attacks.interfaces import AttackerView as AttackerView
 from p2pftl.policies.attacks.interfaces import TriggerAttack as TriggerAttack
