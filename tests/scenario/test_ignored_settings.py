@@ -79,6 +79,7 @@ EXEMPT = {
     "chooses the method": "method pooled cloud.coordinator",
     "tested by its own keys": "training links",
     "is an input": "rounds topology data seed model source task twins kernels device arrivals",
+    "is the user's own code": "training.function",
     "acts only on faults": "update_filter security pace.catch_up pace.witnesses links.timeout",
     "controls the execution": "compute feature_cache live stop checkpoint twins_per_actor version",
     "controls the output": "name evaluate metrics previews save_predictions models sinks",

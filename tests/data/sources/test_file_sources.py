@@ -197,7 +197,10 @@ def has_note(catalogue: Catalogue, code: str, word: str = "") -> bool:
 def test_table_covers_every_registered_file_source() -> None:
     points = entry_points(group="p2pftl.data")
     built_in = {point.name for point in points if point.module.startswith("p2pftl.")}
-    without_files = {name for name in built_in if name.startswith("synthetic_")} | {"domains"}
+    without_files = {name for name in built_in if name.startswith("synthetic_")} | {
+        "domains",
+        "dataset",
+    }
     assert built_in - without_files == SOURCES.keys()
 
 

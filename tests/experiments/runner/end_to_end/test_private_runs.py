@@ -47,7 +47,8 @@ def test_dp_run_reports_spent_epsilon_in_summary_terminal_report_and_model_card(
     top = ran.page.partition("<h2")[0]
     assert f"epsilon {spent['epsilon']:g}" in top
     assert "best model" not in ran.page
-    assert (ran.out.count("E169"), top.count("E169"), ran.out.count("E170")) == (1, 1, 0)
+    # The terminal warns before the first round, and again beside the result.
+    assert (ran.out.count("E169"), top.count("E169"), ran.out.count("E170")) == (2, 1, 0)
     with safe_open(ran.folder / "models" / "ct-01.safetensors", "np") as file:
         card = json.loads(file.metadata()["p2pftl"])["privacy"]
     assert (card["epsilon"], card["unit"]) == (spent["epsilon"], "patient")
