@@ -63,7 +63,7 @@ def compare(
         out: folder for all runs and the report; None for runs/NAME-compare
         baseline: method or variant that the others are compared with; None for the first
         jobs: number of parallel runs, each in a separate process; None for one per core. With a
-            network, function or policy class as a Python object, the runs execute here in turn.
+            dataset, network, function or policy as a Python object, the runs execute here in turn.
         executor: executor of each run, "local" or "ray"
         quiet: print only the result
 

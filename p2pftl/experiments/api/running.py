@@ -91,7 +91,8 @@ def run(
 
     Raises:
         P2pftlError: for any error that a user can correct
-        KeyboardInterrupt: on an interrupt, after the run has been saved; `run(folder)` resumes it
+        KeyboardInterrupt: on an interrupt, after the run has been saved. To resume, call
+            `run(folder)` with the same Python objects, such as `model` and `data`.
     """
     from p2pftl.experiments.runner.run import run_scenario
     from p2pftl.reporting.report.terminal.live import choose_display

@@ -51,14 +51,14 @@ def test_compare_api_returns_results_table_and_html_report() -> None:
 def test_resume_with_report_disabled_deletes_stale_report() -> None:
     report = train(model=Net, out="run").path / "report.html"
     assert report.exists()
-    assert p2pftl.run("run", model=Net, rounds=2, report=False, quiet=True).summary["rounds"] == 2
+    resumed = p2pftl.run("run", model=Net, data=make_sites(), rounds=2, report=False, quiet=True)
+    assert resumed.summary["rounds"] == 2
     assert not report.exists()
 
 
 @pytest.mark.slow
-def test_multiprocess_comparison_matches_in_process_results() -> None:
-    there = compare(model=Net, seeds=2, out="there")
-    here = compare(model=lambda classes: Net(classes), seeds=2, out="here")
-    assert (there.path / "gossip/seed-1/code").is_dir()
-    assert set(here.table["seeds"]) == {2}
-    assert there.table["mean"].equals(here.table["mean"])
+def test_comparison_of_a_class_and_of_a_lambda_gives_the_same_results() -> None:
+    from_class = compare(model=Net, seeds=2, out="class")
+    from_lambda = compare(model=lambda classes: Net(classes), seeds=2, out="lambda")
+    assert set(from_lambda.table["seeds"]) == {2}
+    assert from_class.table["mean"].equals(from_lambda.table["mean"])
