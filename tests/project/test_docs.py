@@ -80,7 +80,9 @@ SHORTENED = {
         "--executor local --set rounds=1 --set training.steps=1 --set local_baseline=false --set"
         " data.slices=8 --set data.size=32 --set data.patients=12"
     ),
-    "p2pftl run examples/": "--executor local --set rounds=2 --set training.epochs=1",
+    "p2pftl run examples/": (
+        "--executor local --set rounds=2 --set training.epochs=1 --set training.steps=null"
+    ),
 }
 NIGHTLY_PAGES = (
     *("compare", "monitor-scanner", "predict", "privacy", "python", "runs"),
