@@ -129,7 +129,8 @@ def test_predict_skips_volumes_with_wrong_intensity_scale_and_writes_no_cache(
     monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path / "empty"))
     answers = predict_files(model, [tmp_path / "new"], tmp_path / "masks")
     assert [Path(row["file"]).name for row in answers.rows] == ["ct 2.nii"]
-    assert [note[:11] for note in answers.notes[:-1]] == ["E320 1 of 8", "E320 6 of 6"]
+    about_files = [note for note in answers.notes[:-1] if note not in model.card["caveats"]]
+    assert [note[:11] for note in about_files] == ["E320 1 of 8", "E320 6 of 6"]
     assert not (tmp_path / "empty").exists()
 
 

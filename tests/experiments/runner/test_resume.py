@@ -375,10 +375,11 @@ def test_full_disk_at_final_event_keeps_models_and_allows_resume(
     with monkeypatch.context() as patch:
         patch.setattr(EventRecorder, "__call__", refuse_last_event)
         ended = run_locally(short_run.folder.parent / "storm.yaml", out=tmp_path / "run")
-    assert (ended.code, ended.models) == (2, short_run.models)
+    assert (ended.code, ended.parameters) == (2, short_run.parameters)
     assert f"p2pftl run --resume {ended.folder}" in ended.err
     resumed = run_locally("--resume", ended.folder, out=ended.folder)
     assert (resumed.code, resumed.digest) == (0, short_run.digest)
+    assert resumed.models == short_run.models  # the cards now state the findings of the test
 
 
 @pytest.mark.slow
