@@ -466,6 +466,10 @@ class DataSource(Component, ABC):
         """Return the source with the settings that it takes from other sections of a scenario."""
         return self
 
+    def list_unused_keys(self) -> tuple[str, ...]:
+        """Return the scenario's keys for the sets that the source supplies itself."""
+        return ()
+
     def adopt_catalogue(self, scenario: Any, catalogue: Catalogue) -> Any:
         """Return the scenario with any settings that only the listed samples determine."""
         return scenario

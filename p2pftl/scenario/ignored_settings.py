@@ -84,6 +84,7 @@ def _list_unused_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str
         yield ("data.test",), "each fold is a test set"
     elif isinstance(scenario.data.split, PartitionTable):
         yield ("data.test", "data.validation"), "the partition table fixes all sets"
+    yield scenario.data.source.list_unused_keys(), "your own datasets replace the held-out patients"
     if scenario.pooled:
         keys = ("cloud", "incidents", "attacks", "device", "arrivals")
         yield keys, "pooled training has only one twin"

@@ -91,6 +91,10 @@ class UserDatasets(DataSource):
     def adapt_to_scenario(self, scenario: Any) -> Self:
         return replace(self, is_classified=scenario.task.is_classifier)
 
+    def list_unused_keys(self) -> tuple[str, ...]:
+        given = {"data.test": self.build_test, "data.validation": self.build_validation}
+        return tuple(key for key, function in given.items() if function)
+
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
         """Yield the settings that need other data, or that change the images and labels."""
         if scenario.data.folds and self.build_test:

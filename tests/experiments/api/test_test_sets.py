@@ -41,6 +41,21 @@ def test_user_supplied_test_set_replaces_random_test_split(
     assert run.headline.metric.key.startswith("site_") == is_within_sites
 
 
+@pytest.mark.parametrize(("given", "other"), [("test", "validation"), ("validation", "test")])
+@pytest.mark.slow_after_first
+def test_fraction_beside_a_given_set_is_reported_as_ignored(
+    tmp_path: Path, given: str, other: str
+) -> None:
+    sites = {"north": make_images(20, 100), "south": make_images(20, 200)}
+    sets: dict[str, Any] = {given: {"north": make_images(6, 300), "south": make_images(6, 400)}}
+    data = {"use": sites, "test": 0.4, "validation": 0.4}
+    model = nn.Sequential(nn.Flatten(), nn.Linear(256, 2))
+    run = p2pftl.run(data=data, model=model, rounds=1, out=tmp_path / "run", report=False, **sets)
+    notes = " ".join(one["text"] for one in run.summary["findings"] if one["code"] == "E843")
+    assert f"data.{given}" in notes
+    assert f"data.{other}" not in notes
+
+
 @pytest.mark.parametrize(
     ("test", "code"),
     [
