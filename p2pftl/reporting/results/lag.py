@@ -6,7 +6,8 @@ A twin is behind in two cases:
   robust rule, only catching up helps, because a merge prefers the models that are as outdated as
   the twin's own. A live site sees this in its own events.
 - It stopped merging before the others did. A twin that is offline has no role, and may come back
-  when the others have finished.
+  when the others have finished. Twins in random pairs often go some rounds without a merge, so
+  they are behind only if they have merged nothing since an incident.
 
 Under a robust rule, the first case is only a guess: a twin may catch up in part, or by later
 merges. A simulation therefore counts the rounds of training in each model instead. Training adds
@@ -32,9 +33,9 @@ class LagTracker:
     def __init__(self, facts: PlanInfo) -> None:
         self._is_robust = bool(facts.robustness.get("tolerates"))
         self._can_count = self._is_robust and facts.live is None
-        # Records stay current without a merge, and of two paired twins only one merges.
-        has_records = facts.policies.get("exchange") == "records"
-        self._all_merge = not has_records and facts.policies.get("partners") != "pairs"
+        self._has_records = facts.policies.get("exchange") == "records"
+        self._has_pairs = facts.policies.get("partners") == "pairs"
+        self._interrupted: set[str] = set()  # the twins without a merge since an incident
         self._is_outdated: dict[str, bool] = {}
         self._merged_round: defaultdict[str, float] = defaultdict(lambda: -1)
         self._counts: defaultdict[str, float] = defaultdict(float)
@@ -51,6 +52,8 @@ class LagTracker:
                 self._counts[twin] = self._average_counts(event)
                 # A slow twin that never waits takes the models of later rounds.
                 self._record_merge(twin, event.round, *event.sender_rounds.values())
+            case events.IncidentBegan() | events.IncidentEnded():
+                self._interrupted.add(twin)
             case events.Revived():
                 self._counts[twin] = min(self._counts[twin], event.round)
 
@@ -71,12 +74,15 @@ class LagTracker:
         behind = {twin for twin, is_outdated in self._is_outdated.items() if is_outdated}
         if self._can_count:
             behind = _find_lagging(self._counts) & hindered
-        if self._all_merge:
+        if self._has_pairs:
+            hindered = hindered & self._interrupted
+        if not self._has_records:  # records stay current without a merge
             behind |= _find_lagging(self._merged_round) & hindered
         return behind
 
     def _record_merge(self, twin: str, *rounds: int) -> None:
         self._merged_round[twin] = max(self._merged_round[twin], *rounds)
+        self._interrupted.discard(twin)
 
     def _average_counts(self, merge: events.Merged) -> float:
         mean = (1 - sum(merge.weights.values())) * self._counts[merge.twin]

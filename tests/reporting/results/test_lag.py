@@ -134,6 +134,25 @@ def test_returning_twin_ends_behind_only_if_its_neighbours_have_left(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("until", "expected"), [(500, ["ct-02"]), (2, [])])
+def test_paired_twin_ends_behind_if_it_is_offline_until_the_others_finish(
+    until: int, expected: list[str], tmp_path: Path
+) -> None:
+    file = write_textbook_scenario(
+        tmp_path,
+        method="def_kt",
+        rounds=10,
+        training={"steps": 1},
+        topology={"use": "complete", "twins": 4},
+        links={"timeout": 0},
+        incidents=script_outages(["ct-02"], at=1, until=until, unit="seconds"),
+    )
+    findings = load_run(run_scenario(file).folder).findings
+    text = "".join(one.text for one in findings if one.code == codes.ENDS_BEHIND)
+    assert re.findall(r"ct-\d+", text) == expected
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("aggregator", ["weighted_mean", "nnm"])
 def test_robust_cloud_on_lossy_links_is_a_warning_unless_gossip_is_robust(
     aggregator: str, tmp_path: Path
