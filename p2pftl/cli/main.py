@@ -247,8 +247,7 @@ def validate(
     trust: Trust = False,
 ) -> int:
     """Check a scenario without running it."""
-    from p2pftl.scenario.load import list_setting_findings
-    from p2pftl.scenario.robustness import describe_robustness
+    from p2pftl.experiments.runner.setting_findings import assess_settings
 
     scenario = _load_scenario(file, settings, method, variant, seed)
     if scenario.privacy and scenario.privacy.public:
@@ -263,10 +262,8 @@ def validate(
     if scenario.variants:
         text += f", {format_count(len(scenario.variants), 'variant')}"
     print_text(f"{file} is valid: {text}")
-    for finding in list_setting_findings(scenario):
+    for finding in assess_settings(scenario, graph):
         print_text(str(finding))
-    for warning in describe_robustness(scenario, graph).get("robustness", {}).get("warnings", ()):
-        print_text(f"warning {warning}")
     _print_policy_files(scenario)
     return 0
 

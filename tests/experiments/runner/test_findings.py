@@ -46,6 +46,7 @@ def test_one_added_check_appears_in_every_output(
     file = write_scenario(tmp_path, SCENARIO)
     line = f"warning {CODE} {TEXT}"
 
+    assert line in CliRunner().invoke(app, ["validate", str(file)]).stdout
     plan = CliRunner().invoke(app, ["plan", str(file)]).stdout
     assert plan.index(line) < plan.index("graph")
     ran = run_locally(file, out=tmp_path / "run")
