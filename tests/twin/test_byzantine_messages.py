@@ -26,8 +26,9 @@ from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, Ring
 from p2pftl.twin.endpoint import Endpoint
 from p2pftl.twin.interfaces import DecodedPayload
+from p2pftl.twin.security.signing import MessageSigner
 from p2pftl.twin.settings import CloudSettings
-from p2pftl.twin.transport.messages import DISHONEST_CODES, MessageHeader, hash_payload
+from p2pftl.twin.transport.messages import DISHONEST_CODES, Message, MessageHeader, hash_payload
 from p2pftl.twin.transport.value_checks import check_variances, clip_variances
 from tests.fuzzing.fuzz import NORM_LAYOUT, NormTask
 from tests.support.cases import cross
@@ -118,6 +119,26 @@ def test_impersonation_rejection_names_signer_and_claimed_sender(
     outcome = simulate_with_attacker(four(rounds=1), lambda header: {"sender": name})
     reasons = {one.reason for one in outcome.of(events.MessageRefused)}
     assert reasons == {f"ct-04 signed the message, but used the name of {shown} as its sender"}
+
+
+def test_signature_copied_from_a_twin_of_the_same_process_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sign = MessageSigner.sign
+    overheard: list[Message] = []
+
+    def sign_or_copy(self: MessageSigner, header: MessageHeader, payload: Any) -> Message:
+        message = sign(self, header, payload)
+        if self.keys.name != ATTACKER:
+            overheard.append(message)
+            return message
+        # Both the header and the signature are genuine, but they do not belong together.
+        return replace(message, signature=overheard[0].signature)
+
+    monkeypatch.setattr(MessageSigner, "sign", sign_or_copy)
+    outcome = simulate(four(), tmp_path)
+    assert {one.code for one in outcome.of(events.MessageRefused)} - {"E409"} == {"E419"}
+    assert {one.sender for one in outcome.of(events.MessageReceived)} == set(HONEST)
 
 
 @pytest.mark.parametrize("cloud", [None, WITH_CLOUD])

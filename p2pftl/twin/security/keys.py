@@ -19,6 +19,12 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 KEY_BYTES = 32
 SIGNATURE_BYTES = 64
 RUN_NONCE_BYTES = 16
+_MAX_OWN_SIGNATURES = 20_000  # about 8 MB, and more than 1,000 twins have in transit
+_own_signatures: set[tuple[bytes, bytes, bytes]] = set()
+"""Public key, content and signature of what this process has signed, and need not verify.
+
+The key is derived from the private key that signed, so each entry is a valid signature.
+"""
 
 
 @dataclass(frozen=True)
@@ -79,6 +85,8 @@ class KeyRing:
 
 def is_valid_signature(key: bytes, content: bytes, signature: bytes) -> bool:
     """Return whether the owner of a public Ed25519 key made `signature` for `content`."""
+    if (key, content, signature) in _own_signatures:
+        return True
     try:
         Ed25519PublicKey.from_public_bytes(key).verify(signature, content)
     except InvalidSignature:
@@ -102,7 +110,12 @@ class ParticipantKeys:
 
     def sign(self, content: bytes) -> bytes:
         """Return this participant's signature of `content` in this run, 64 bytes."""
-        return self._signing.sign(self.ring.run_nonce + content)
+        signed = self.ring.run_nonce + content
+        signature = self._signing.sign(signed)
+        if len(_own_signatures) >= _MAX_OWN_SIGNATURES:
+            _own_signatures.clear()
+        _own_signatures.add((self._signing.public_key().public_bytes_raw(), signed, signature))
+        return signature
 
     def is_signed_by(self, peer: str, content: bytes, signature: bytes) -> bool:
         """Return whether `peer` made `signature` for `content` in this run."""

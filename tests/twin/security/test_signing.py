@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from p2pftl.core.errors import MessageError
 from p2pftl.policies.codecs import Dense
-from p2pftl.twin.security.keys import KeyRing, KeyStore
+from p2pftl.twin.security.keys import KeyRing, KeyStore, ParticipantKeys
 from p2pftl.twin.security.signing import MessageSigner
 from p2pftl.twin.transport.messages import Message
 from p2pftl.twin.transport.round_proofs import RoundProof, pack_round_proofs
@@ -110,3 +111,28 @@ def test_broadcast_payload_is_encrypted_once_and_restart_does_not_reuse_keystrea
     ):
         assert later.head[4:16] != first.head[4:16]
         assert later.payload[:16].tobytes() != first.payload[:16].tobytes()
+
+
+def test_signature_made_in_this_process_vouches_for_nothing_else() -> None:
+    victim = KEYS.get_keys("ct-02")
+    receiver = KEYS.get_keys("ct-01")
+    signature = victim.sign(b"true")
+    assert receiver.is_signed_by("ct-02", b"true", signature)
+    # The attacker takes the victim's name, and claims the victim's public key as its own.
+    impostor = ParticipantKeys("ct-02", KEYS.private["ct-03"], KEYS.ring)
+    forgeries = [
+        ("ct-02", b"false", signature),
+        ("ct-02", b"false", impostor.sign(b"false")),
+        ("ct-02", b"true", impostor.sign(b"true")),
+        ("ct-02", b"true", bytes([signature[0] ^ 1]) + signature[1:]),
+        ("ct-02", b"tru", b"e" + signature),
+        ("ct-03", b"true", signature),
+    ]
+    assert not any(receiver.is_signed_by(*forgery) for forgery in forgeries)
+    assert not NEXT_RUN.get_keys("ct-01").is_signed_by("ct-02", b"true", signature)
+
+
+def test_signature_made_elsewhere_is_verified() -> None:
+    key = Ed25519PrivateKey.from_private_bytes(KEYS.private["ct-02"].signing)
+    signature = key.sign(KEYS.ring.run_nonce + b"remote")
+    assert KEYS.get_keys("ct-01").is_signed_by("ct-02", b"remote", signature)
