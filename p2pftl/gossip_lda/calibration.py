@@ -43,6 +43,9 @@ class CalibrationFormat:
 
     def compute_basis(self, store: RecordStore, *, is_final: bool) -> Vector:
         """Hash the statistics in `store`. The last round has a different hash (`is_final`)."""
+        return store.memoize(self.parts, ("basis", is_final), lambda: self._hash(store, is_final))
+
+    def _hash(self, store: RecordStore, is_final: bool) -> Vector:
         digests = {
             record.key: record.stamp.digest
             for part in self.parts

@@ -184,9 +184,11 @@ class RecordExchange(Exchange[RecordExchangeState]):
         replica = self.replica
         replica.drop_former_members()
         is_due = not current.degree or (now >= current.closes and not has_arrived)
+        can_wait = not (is_due or self.is_extended)
+        if can_wait and replica.state.asked:
+            return
         missing = set(self.store.list_missing(STATISTICS))
-        is_incomplete = replica.state.asked or missing - self.absent or self._may_be_slow(missing)
-        if is_incomplete and not (is_due or self.is_extended):
+        if can_wait and (missing - self.absent or self._may_be_slow(missing)):
             return
         if current.degree:
             self.absent |= missing
@@ -211,10 +213,10 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 self.calibrated_origins = len(origins)
                 self.is_extended |= is_due
                 is_due = False
-            uncalibrated = {name for name in origins if not is_calibrated(self.store, name, basis)}
-            if not is_due and uncalibrated - self.absent:
+            awaited = (name for name in origins if name not in self.absent)
+            if not is_due and not all(is_calibrated(self.store, name, basis) for name in awaited):
                 return
-            self.absent |= uncalibrated
+            self.absent |= {name for name in origins if not is_calibrated(self.store, name, basis)}
         is_absent = twin.settings.is_absent(twin.name, current.number)
         shares = {} if is_absent else self.merge(now).shares
         self.is_waiting = False

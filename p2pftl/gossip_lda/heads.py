@@ -21,10 +21,11 @@ from p2pftl.gossip_lda.record import FactorRecord, Record, add_records
 from p2pftl.learning.lda.class_statistics import (
     INVERSE_TEMPERATURES,
     choose_temperature,
+    memoize_result,
     sum_log_losses,
 )
 from p2pftl.learning.lda.projection import Floats
-from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
+from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge, RidgeSolution
 from p2pftl.learning.lda.site_rows import (
     SiteRows,
     compute_held_out_logits,
@@ -220,11 +221,17 @@ def weigh_peers(
     patients_per_image = local.train.count_patients() / images
     scored = []
     for peer in peers.values():
-        solution = peer.record.make_ridge(shared.penalty, variances).solve()
+        # The variances follow from `shared`. Hashing them for each peer would take longest.
+        key = peer.record.digest, shared.cache_key
+        solution = memoize_result(key, _solve_peer, peer.record, shared.penalty, variances)
         scores = solution.compute_scores(rows.embeddings) if solution else rows.apply_head(None)
         scored.append(PeerScores(scores, peer.record.counts * patients_per_image))
     weights = compute_peer_weights(rows, own_scores, scored).tolist()
     return dict(zip(peers, weights, strict=True)), len(np.unique(rows.patients))
+
+
+def _solve_peer(record: Record, penalty: Penalty, variances: Floats | None) -> RidgeSolution | None:
+    return record.make_ridge(penalty, variances).solve()
 
 
 def can_calibrate(rows: SiteRows) -> bool:

@@ -23,9 +23,10 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import Any, TypeVar, cast
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -36,6 +37,7 @@ from p2pftl.core.params import Vector
 from p2pftl.twin.interfaces import Bytes
 from p2pftl.twin.security.keys import SIGNATURE_BYTES, KeyRing, ParticipantKeys
 
+T = TypeVar("T")
 Key = tuple[str, int]
 """Origin and part of a record."""
 
@@ -115,11 +117,23 @@ class RecordStore:
         self._checked_ring: KeyRing | None = None
         self.conflict = len(sizes)
         self.records: dict[Key, SignedRecord] = {}
+        self._results: dict[tuple[tuple[int, ...], Hashable], Any] = {}
+
+    def memoize(self, parts: tuple[int, ...], key: Hashable, compute: Callable[[], T]) -> T:
+        """Return `compute()`, which is kept under `key` until a record of one of `parts` changes.
+
+        A twin examines its records after every message, but most messages change only one part.
+        """
+        entry = (*parts, self.conflict), key  # a conflict hides all records of its origin
+        if entry not in self._results:
+            self._results[entry] = compute()
+        return cast(T, self._results[entry])
 
     def restore(self, records: dict[Key, SignedRecord]) -> None:
         """Replace the store's records by those of a checkpoint."""
         self.records = records
         self._checked_ring = None
+        self._results.clear()
 
     def sign_and_store(self, part: int, values: Vector | Bytes, least_version: int) -> bool:
         """Sign and store a new record if the values changed, and return whether it was stored."""
@@ -217,6 +231,12 @@ class RecordStore:
             )
         self.records.pop(record.key, None)
         self.records[record.key] = record
+        _, part = record.key
+        self._results = {
+            (parts, key): result
+            for (parts, key), result in self._results.items()
+            if part not in parts
+        }
         return True
 
     def is_new_or_conflicting(self, key: Key, stamp: Stamp) -> bool:
@@ -229,11 +249,14 @@ class RecordStore:
         """Return the version and hash of a stored record, or `NO_STAMP` if there is none."""
         return self.records[key].stamp if key in self.records else NO_STAMP
 
-    def select_by_type(self, part: int) -> dict[str, SignedRecord]:
+    def select_by_type(self, part: int) -> Mapping[str, SignedRecord]:
         """Return the stored records of one type, such as calibration, sorted by twin name.
 
         For a twin that signed conflicting records, only the proof of the conflict is available.
         """
+        return self.memoize((part,), "records", lambda: self._select(part))
+
+    def _select(self, part: int) -> dict[str, SignedRecord]:
         return {
             origin: self.records[origin, part]
             for origin in self._origins
@@ -243,6 +266,8 @@ class RecordStore:
 
     def list_missing(self, part: int) -> list[str]:
         """Return the current members from which the store has neither `part` nor a conflict."""
+        if len(self.select_by_type(part)) == len(self._origins):
+            return []
         held = self.select_by_type(part).keys() | self.select_by_type(self.conflict).keys()
         members = filter(self._keys.has_public_keys, self._origins)
         return [name for name in members if name not in held]
@@ -252,6 +277,7 @@ class RecordStore:
         if self._keys.ring is self._checked_ring:
             return
         self._checked_ring = self._keys.ring
+        self._results.clear()
         public = self._keys.ring.public
         self.records = {
             key: record

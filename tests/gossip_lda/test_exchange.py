@@ -15,7 +15,7 @@ from p2pftl.core import codes, events
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
-from p2pftl.gossip_lda.calibration import STATISTICS
+from p2pftl.gossip_lda.calibration import STATISTICS, CalibrationFormat
 from p2pftl.gossip_lda.exchange import EQUIVOCATION, RecordExchange
 from p2pftl.gossip_lda.policy import Records
 from p2pftl.gossip_lda.record_store import HEAD_BYTES, RecordStore, SignedRecord
@@ -405,6 +405,29 @@ def test_statistics_signed_for_different_model_are_rejected() -> None:
         RecordStore(keys.get_keys("b"), NAMES, ([16],), "other").parse_and_verify(
             a.records["a", 0].packed
         )
+
+
+def test_selected_records_follow_new_versions_conflicts_and_checkpoints() -> None:
+    keys, (a, b, _) = make_stores()
+    other_a = RecordStore(keys.get_keys("a"), NAMES, ([16],), "model")
+    calibration = CalibrationFormat((0,), (1,))
+
+    def receive(origin: RecordStore, value: float, version: int) -> tuple[list[float], bytes]:
+        origin.sign_and_store(0, np.full(4, value, np.float32), version)
+        b.add(b.parse_and_verify(origin.records["a", 0].packed))
+        return read()
+
+    def read() -> tuple[list[float], bytes]:
+        values = [record.values[0] for record in b.select_by_type(0).values()]
+        return values, calibration.compute_basis(b, is_final=False).tobytes()
+
+    first = receive(a, 1.0, 1)
+    checkpoint = dict(b.records)
+    states = [first, receive(a, 2.0, 2), receive(other_a, 3.0, 2)]
+    assert [values for values, _ in states] == [[1.0], [2.0], []]
+    assert len({basis for _, basis in states}) == 3
+    b.restore(checkpoint)
+    assert read() == first
 
 
 def test_replayed_old_statistics_are_ignored_without_blaming_sender() -> None:
