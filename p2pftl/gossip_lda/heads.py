@@ -21,11 +21,12 @@ from p2pftl.gossip_lda.record import FactorRecord, Record, add_records
 from p2pftl.learning.lda.class_statistics import (
     INVERSE_TEMPERATURES,
     choose_temperature,
+    get_squares,
     memoize_result,
     sum_log_losses,
 )
 from p2pftl.learning.lda.projection import Floats
-from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge, RidgeSolution
+from p2pftl.learning.lda.ridge import VARIANCE_FLOOR, LinearHead, Penalty, Ridge, RidgeSolution
 from p2pftl.learning.lda.site_rows import (
     SiteRows,
     compute_held_out_logits,
@@ -40,6 +41,7 @@ OWN = "own"
 """Names of the head of all records and of the head of a site's own images, in results."""
 ALL_PEERS = "all other sites"
 """Name of the only peer behind a secure sum or privacy noise."""
+MIN_PEERS_TO_SUBTRACT = 100  # adding fewer records takes little time
 MIN_CALIBRATION_PATIENTS = 5  # in each of two classes
 
 
@@ -145,6 +147,8 @@ def fit_site_head(
         used = {name: weight for name, weight in weights.items() if weight and name not in left_out}
         if has_same_images and all(used.get(name) == 1 for name in peers):
             return total
+        if has_same_images and (rest := _subtract_reduced_peers(total, peers, used)):
+            return rest
         return _add_weighted_peers(local.record, peers, used)
 
     counted = {
@@ -168,6 +172,31 @@ def fit_site_head(
         held_out = rows, compute_held_out_logits(ridge, rows, is_fitted)
         temperature = calibrate_locally(head, local.validation, held_out)
     return SiteHead(head, weights, patients, temperature, left_out)
+
+
+def _subtract_reduced_peers(
+    total: Record, peers: Mapping[str, PeerStatistics], weights: Mapping[str, float]
+) -> Record | None:
+    """Subtract from `total` the part of each peer's record that its weight leaves out.
+
+    In a large federation most peers count fully, so this is faster than adding all records.
+
+    Returns:
+        The weighted sum, or None if adding is as fast or more precise.
+    """
+    reduced = {name: peer for name, peer in peers.items() if weights.get(name) != 1}
+    if len(peers) < MIN_PEERS_TO_SUBTRACT or 2 * len(reduced) > len(peers):
+        return None
+    records = [peer.record for peer in reduced.values()]
+    if not all(isinstance(record, FactorRecord) for record in records):
+        return None
+    factors = [(1 - weights.get(name, 0.0)) * peer.cap for name, peer in reduced.items()]
+    rest = add_records([total, add_records(records, factors)], [1.0, -1.0])
+    # The rest keeps the rounding errors of the total, which a forged record can make huge.
+    squares = get_squares(rest.values, total.classes)
+    limits = 2 * (squares + VARIANCE_FLOOR * squares.mean())
+    is_precise = (get_squares(total.values, total.classes) <= limits).all()
+    return rest if is_precise and (total.counts <= 2 * rest.counts).all() else None
 
 
 def _add_weighted_peers(

@@ -144,3 +144,18 @@ def test_twins_leave_out_a_forger_in_every_round_and_name_it_in_a_note(tmp_path:
     tracker.peer_weights = {event.twin: event for event in honest}
     assert "ct-03" in tracker.describe_left_out_records()
     assert not tracker.list_suspicious_records()  # these go into model cards
+
+
+@pytest.mark.parametrize("scale", [1.0, 1e5])
+def test_site_among_many_peers_fits_the_head_of_its_weighted_records(scale: float) -> None:
+    """Most peers have the full weight. One with reversed labels may also have huge features."""
+    own = draw_rows(0)
+    liar = draw_rows(500)
+    liar = replace(liar, labels=1 - liar.labels, embeddings=scale * liar.embeddings)
+    peers = {f"honest {k}": own for k in range(110)} | {"liar": liar}
+    site, _ = fit_at_site(own, peers)
+    assert site.weights["liar"] < 1
+    assert sum(weight == 1 for weight in site.weights.values()) == 110
+    records = [FactorRecord.from_rows((rows, rows.labels >= 0)) for rows in (own, liar)]
+    (expected,) = fit_heads(add_records(records, [111.0, site.weights["liar"]]), Penalty())
+    np.testing.assert_allclose(np.append(*site.head), np.append(*expected), atol=1e-4)

@@ -111,6 +111,15 @@ def get_class_counts(statistics: Vector, classes: int) -> Vector:
     return statistics[-classes:]
 
 
+def get_squares(statistics: Vector, classes: int) -> Vector:
+    """Extract each feature's sum of squares [width] from the LDA statistics."""
+    width = _solve_width(len(statistics) - classes, classes)
+    row_lengths = np.arange(width, 0, -1)
+    row_starts = np.cumsum(row_lengths) - row_lengths
+    squares: Vector = statistics[classes * width + row_starts]
+    return squares
+
+
 def compute_scatter(moments: Moments) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
     """Return the class means [classes, width] and the scatter within classes [width, width]."""
     sums, products, counts = moments
