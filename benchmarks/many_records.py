@@ -43,8 +43,8 @@ def describe_scenario(twins: int) -> dict[str, object]:
     }
 
 
-def measure_run(file: Path, packages: Path) -> dict[str, float]:
-    """Run a scenario with the p2pftl that is installed in `packages`, and return its figures."""
+def measure_run(file: Path, packages: Path) -> tuple[dict[str, float], str]:
+    """Run a scenario with the p2pftl in `packages`, and return its figures and its digest."""
     out = packages.with_suffix(".run")
     command = [sys.executable, "-m", "p2pftl", "run", str(file), "--out", str(out)]
     command += ["--executor", "local", "--quiet", "--no-report", "--force"]
@@ -57,12 +57,13 @@ def measure_run(file: Path, packages: Path) -> dict[str, float]:
     if status:
         raise SystemExit(f"the run ended with the exit code {os.waitstatus_to_exitcode(status)}")
     summary = json.loads((out / "summary.json").read_text("utf-8"))
-    return {
+    figures = {
         "GB sent": summary["bytes_sent"] / 1e9,
         "CPU s": usage.ru_utime + usage.ru_stime,
         "GB of memory": usage.ru_maxrss * 1024 / 1e9,
         "AUROC": summary["mean"]["auroc"],
     }
+    return figures, summary["digest"]
 
 
 def main() -> None:
@@ -80,7 +81,9 @@ def main() -> None:
         file.write_text(yaml.safe_dump(scenario | {"topology": {"use": "ring", "twins": 3}}))
         list(pool.map(partial(measure_run, file), packages))
         file.write_text(yaml.safe_dump(scenario))
-        this, *bases = pool.map(partial(measure_run, file), packages)
+        results = list(pool.map(partial(measure_run, file), packages))
+    this, *bases = (figures for figures, _ in results)
+    print("digest:", *(digest[:12] for _, digest in results))
     for key, value in this.items():
         ratios = (f"/ {base[key]:.4g} = {value / base[key]:.3f}" for base in bases)
         print(f"{key}: {value:.4g}", *ratios)
