@@ -59,6 +59,12 @@ if TYPE_CHECKING:
     from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
 STUDY_PENALTY_FACTOR = 0.3  # a mean over slices is less noisy than one image
+MANY_TWINS = 1000  # about here, a round of the tree sum sends half as much as the records
+_USE_TREE_SUM = (
+    "every twin gets every record, so the traffic grows with the square of the number of twins."
+    " The tree sum grows linearly, but has no peer weights or checks, and allows no absent twins:"
+    " use method: gossip_exact with knowledge: lda"
+)
 TREE_FORGETS_STATISTICS = (
     "a tree carries only sums, so lda would lose the statistics of a twin that is absent",
     "use method: gossip_lda, which gives the same head with"
@@ -399,7 +405,8 @@ class Records(ExchangePolicy):
         small = (waves - 1) * records + 2 * edges * (rounds + waves * hops)
         # Twins wait for two waves. Each hop takes an inventory, a request and the reply.
         small_hops = 5 * hops + rounds - 1
-        return ExchangeCost(records, small, hops, description, small_hops=small_hops)
+        notes = (_USE_TREE_SUM,) if twins >= MANY_TWINS else ()
+        return ExchangeCost(records, small, hops, description, notes, small_hops)
 
 
 def _get_target_kind(task: Any) -> TargetKind | None:

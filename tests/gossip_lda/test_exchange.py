@@ -101,6 +101,12 @@ def test_gossip_lda_delivers_statistics_once_per_pair_of_twins(
     assert len(deliveries) - twins == cost.full_messages == twins * (twins - 1)
 
 
+@pytest.mark.parametrize(("twins", "is_named"), [(256, False), (1000, True)])
+def test_predicted_cost_names_the_tree_sum_for_very_many_twins(twins: int, is_named: bool) -> None:
+    cost = Records().predict_cost(Ring(twins=twins).build(1).union_graph(), 1, 1000)
+    assert any("gossip_exact with knowledge: lda" in note for note in cost.notes) == is_named
+
+
 def test_gossip_lda_twin_shares_no_parameters_and_keeps_no_statistics_in_its_vector() -> None:
     task: Any = make_sites()("ct-01").task
     assert task.workload(0, CurrentData()).shared == ()
