@@ -22,6 +22,7 @@ from p2pftl.core.utils.optional import require_extra
 from p2pftl.experiments.inference.trained_model import TrainedModel, make_write_error
 from p2pftl.learning.networks.covariates import split_covariates
 from p2pftl.learning.networks.model_file import CARD_KEY, encode_card
+from p2pftl.learning.networks.structure import GroupedNetwork
 from p2pftl.learning.tasks.probes import TOLERANCE
 
 COMPLETE_FOLDER = "complete"
@@ -119,6 +120,9 @@ def _export_program(network: nn.Module, example: Inputs) -> torch.export.Exporte
 
 def _convert_to_torch(network: nn.Module, example: Inputs, model: TrainedModel) -> Conversion:
     program = _export_program(network, example)
+    if any(isinstance(part, GroupedNetwork) and part.unread for part in network.modules()):
+        # Without its in-place operations, the program drops the layers that nothing reads.
+        program = program.run_decompositions({})
     content = io.BytesIO()
     torch.export.save(program, content, extra_files={f"{CARD_KEY}.json": json.dumps(model.card)})
     return content.getvalue(), program.module()

@@ -57,11 +57,14 @@ class GroupedNetwork(nn.Module):
         covariates: number of covariate inputs of the head. `forward`, which serves for trial
             passes, sets them to 0.
         image_channels: number of the input's channels that precede the covariates, if there are any
+        unread: paths of the modules that the output does not depend on. They keep their initial
+            values, because a later task or another embedding may read them.
     """
 
     groups: tuple[tuple[str, ...], ...]
     covariates = 0
     image_channels = 1
+    unread: tuple[str, ...] = ()
 
     def forward(self, images: Tensor) -> Tensor:
         end = len(self.groups)
@@ -77,6 +80,19 @@ class GroupedNetwork(nn.Module):
     def nearest_split_point(self, depth: int) -> int:
         """Round `depth` down to a layer boundary at which the forward pass can be split."""
         return depth
+
+    @torch.no_grad()
+    def exclude_unread_layers(self, embed: Callable[[], object]) -> None:
+        """Move the modules before the head that `embed` does not call from `groups` to `unread`."""
+        used = set(list_used_modules(self, embed))
+        *body, head = self.groups
+        self.unread += tuple(path for paths in body for path in paths if path not in used)
+        stem, *blocks = (tuple(path for path in paths if path in used) for paths in body)
+        # A group that has lost all its parameters must not count as one of the last blocks.
+        self.groups = (stem, *filter(self._has_parameters, blocks), head)
+
+    def _has_parameters(self, paths: Sequence[str]) -> bool:
+        return any([*self.get_submodule(path).parameters()] for path in paths)
 
 
 @dataclass(frozen=True)
@@ -106,6 +122,8 @@ def read_structure(
 ) -> NetworkStructure:
     """Return the layer groups and layout that a network declares, without running it.
 
+    The layout omits the unread layers, so no transfer policy trains or shares them.
+
     Args:
         norms: the layers whose parameters are of the kind "norm"
     """
@@ -120,6 +138,8 @@ def read_structure(
     names = sorted((name for name in network.state_dict() if name in kinds), key=find_group)
     groups = {path: find_group(path) for path, _ in network.named_modules()}
     layout = _make_layout(network, {name: (kinds[name], find_group(name)) for name in names})
+    unread = tuple(f"{path}." for path in network.unread)
+    layout = layout.keep(name for name in names if not name.startswith(unread))
     return NetworkStructure(layout, groups, network.groups[-1][0])
 
 

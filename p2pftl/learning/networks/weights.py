@@ -50,7 +50,9 @@ def load_module_weights(
     new_head = () if spec.head else layout.names_in_groups(layout.depth - 1)
     ignored.update(new_head, getattr(module, "removed_tensors", ()))
     shapes = {name: tuple(state[name].shape) for name in state if name not in ignored}
-    optional = shapes.keys() - set(layout.names)
+    # Unread layers are needed too, or the run would pass random ones on to a task that reads them.
+    unread = tuple(f"{path}." for path in getattr(module, "unread", ()))
+    optional = {key for key in shapes.keys() - set(layout.names) if not key.startswith(unread)}
     tensors = load_pretrained_weights(spec, shapes, frozenset(ignored), optional, name)
     if counters := dict(layout.integer_buffers).keys() - new_head:
         saved = read_weights(spec)

@@ -69,6 +69,42 @@ def test_saved_model_predictions_reproduce_test_loss_of_run(
     assert loss == pytest.approx(run.summary["twins"]["ct-01"]["test"]["loss"], rel=1e-3)
 
 
+@pytest.mark.slow
+def test_unread_stage_is_not_sent_or_exported_but_kept_for_a_later_run(
+    pictures: Path, tmp_path: Path
+) -> None:
+    data = describe_pictures(pictures)
+    model = {"use": "resnet34", "weights": None, "size": 32}
+    first = train(tmp_path / "first", data, model=model)
+    assert first.summary["bytes_sent"] / 2 == pytest.approx(32.7e6, rel=0.01)
+    program = torch.export.load(first.twin("ct-01").export("torch"))
+    convolutions = [node for node in program.graph.nodes if "conv2d" in str(node.target)]
+    assert len(convolutions) == 29  # of 36
+    # A later run reads the fourth stage.
+    file = first.path / "models/ct-01.safetensors"
+    model |= {"weights": str(file), "embedding": "last"}
+    later = train(tmp_path / "later", data, model=model, transfer="head")
+    name = "backbone.layer4.2.conv2.weight"
+    assert name not in load_file(file)
+    np.testing.assert_array_equal(
+        load_model(later.path / "models/ct-01.safetensors").tensors[name],
+        load_model(file).tensors[name],
+    )
+
+
+@pytest.mark.slow
+def test_model_saved_without_its_unread_stage_predicts_but_cannot_start_a_run(
+    pictures: Path, tmp_path: Path
+) -> None:
+    data = describe_pictures(pictures)
+    model = {"use": "regnet_y_400mf", "weights": None, "size": 32}
+    first = train(tmp_path / "first", data, model=model, models="trained")
+    assert len(first.twin("ct-01").predict(list_test_files(pictures))) == 8
+    model["weights"] = str(first.path / "models/ct-01.safetensors")
+    with pytest.raises(P2pftlError, match=r"E127.*missing backbone.trunk_output.block4"):
+        train(tmp_path / "later", data, model=model)
+
+
 def test_regression_predictions_are_in_original_target_units(
     pictures: Path, tmp_path: Path
 ) -> None:

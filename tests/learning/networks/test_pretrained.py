@@ -199,7 +199,7 @@ def test_pretrained_model_parameter_vector_excludes_frozen_layers(tmp_path: Path
     )
     assert head.layout.names == ("head.weight", "head.bias")
     assert {name.split(".")[1] for name in last.layout.names[:-2]} == {"layer2", "layer3"}
-    assert {part.layout.size + part.layout.frozen for part in (head, last)} == {whole.layout.size}
+    assert len({part.layout.size + part.layout.frozen for part in (whole, head, last)}) == 1
     assert torch.equal(head(IMAGES), whole(IMAGES))
 
 

@@ -98,7 +98,7 @@ class PretrainedNetwork(GroupedNetwork):
     embedding is the mean and the maximum over its slices, because a nodule appears in only a few.
 
     The layer groups are the stem, each block, and the head. If the final output is not used, the
-    blocks after the last level have no effect and count as stem, and the input of a block can be
+    layers after the last level are `unread` and belong to no group, and the input of a block can be
     cached.
 
     Attributes:
@@ -121,11 +121,11 @@ class PretrainedNetwork(GroupedNetwork):
         is_truncated = spec.levels is not None or self._pooling.is_spatial
         if is_truncated:
             width = self._keep_levels(spec.levels)
-            last, is_input = self.levels[-1]
-            # Drop the groups after the last level. A block's input does not need the block itself.
-            index = [paths[:1] for paths in groups].index([last])
-            groups = groups[:index] if is_input else groups[: index + 1]
-        self._blocks = [paths[0] for paths in groups[1:]]
+        self.groups = (*(tuple(f"backbone.{path}" for path in g) for g in groups), ("head",))
+        if not self._has_own_embedding:
+            blank = torch.zeros(1, 1, self.image_size, self.image_size)
+            self.exclude_unread_layers(lambda: self._embed_slices(blank))
+        self._blocks = [paths[0].removeprefix("backbone.") for paths in self.groups[1:-1]]
         self._cuts: dict[int, torch.Size] = {}
         if is_truncated and not spec.volume_slices:
             self._find_cuts()
@@ -134,7 +134,6 @@ class PretrainedNetwork(GroupedNetwork):
         generator = torch.Generator().manual_seed(torch.initial_seed())
         nn.init.normal_(self.head.weight, std=HEAD_STD, generator=generator)
         nn.init.zeros_(self.head.bias)
-        self.groups = (*(tuple(f"backbone.{path}" for path in g) for g in groups), ("head",))
 
     def nearest_split_point(self, depth: int) -> int:
         return depth if depth == len(self.groups) - 1 or depth in self._cuts else 0
@@ -231,20 +230,11 @@ class PretrainedNetwork(GroupedNetwork):
         return torch.cat((slices.mean(1), slices.amax(1)), 1)
 
     def _embed_slices(self, images: Tensor) -> Tensor:
-        if self._can_skip_later_layers():
+        # An exporter cannot trace a pass that stops early.
+        if not (self._has_own_embedding or torch.compiler.is_exporting()):
             return torch.cat(self._read_levels(images, self.levels, self._summarize_level), 1)
         own, parts = self._run_backbone(images, self.levels, self._summarize_level)
         return torch.cat([*parts, pool_feature_map(own)] if self._has_own_embedding else parts, 1)
-
-    def _can_skip_later_layers(self) -> bool:
-        """Return whether the forward pass may stop after the last level that the head uses.
-
-        An exporter cannot trace a pass that stops early. In training, the later layers may draw
-        random numbers, so skipping them would change the result.
-        """
-        if self._has_own_embedding or torch.compiler.is_exporting():
-            return False
-        return not any(module.training for module in self.backbone.modules())
 
     def _run_backbone(
         self, images: Tensor, levels: Sequence[Level], reduce: Callable[[Tensor], Tensor]
@@ -264,7 +254,8 @@ class PretrainedNetwork(GroupedNetwork):
                 block = self.backbone.get_submodule(level[0])
                 hook = partial(record_output, level)
                 add = block.register_forward_pre_hook if level[1] else block.register_forward_hook
-                hooks.enter_context(add(hook, with_kwargs=True))
+                # If the pass stops at a block's input, other hooks must not see the block as used.
+                hooks.enter_context(add(hook, with_kwargs=True, prepend=level[1]))
             own = self._embed(self.backbone, self.normalise(images))
         return own, [found[level] for level in levels]
 

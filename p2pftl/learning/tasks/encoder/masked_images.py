@@ -53,7 +53,9 @@ class ReconstructionNetwork(GroupedNetwork):
             classifier = build_backbone(replace(spec, embedding="all"), 1)
             self.lacks_weights = True
             _, channels, _, side = classifier.eval().compute_last_feature_map(example).shape
+        classifier.exclude_unread_layers(lambda: classifier.compute_last_feature_map(example))
         self.groups = classifier.groups
+        self.unread = classifier.unread
         self._compute_map = classifier.compute_last_feature_map
         self._size = data.size
         self._stride = -(-data.size // side)
