@@ -48,6 +48,10 @@ class PhaseOptimizer:
         parameters = {name: network.parameters[name] for name in layout.names if name in trained}
         self._optimizer = create_optimizer(training_config, parameters, state or {})
 
+    def clips(self, default_max_norm: float) -> bool:
+        """Return whether `step` clips the gradient, for which it reads the flat tensor."""
+        return (self._max_norm or default_max_norm) < math.inf
+
     def step(self, default_max_norm: float = math.inf) -> None:
         """Clip the gradient, and update the parameters with it.
 

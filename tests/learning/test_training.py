@@ -17,6 +17,7 @@ from p2pftl.learning.metrics import compute_log_priors
 from p2pftl.learning.networks.backbones import BACKBONES
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.networks.structure import trace_structure
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
 from p2pftl.learning.transfer import Full, Phase, TrainingPlan, Transfer
@@ -119,6 +120,30 @@ def test_local_training_matches_plain_pytorch_loop(
         np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-6)
     else:
         assert found.tobytes() == expected.tobytes()
+
+
+@pytest.mark.parametrize("optimizer", ["sgd", "adam"])
+def test_training_gives_the_same_bytes_with_and_without_the_flat_gradient(optimizer: str) -> None:
+    """Clipping reads the flat gradient. This limit is never reached."""
+
+    class Irregular(torch.nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.table = torch.nn.Embedding(4, 2, sparse=True)
+            self.unused = torch.nn.Linear(2, 2)
+            self.head = torch.nn.Linear(2, 2)
+
+        def forward(self, images: torch.Tensor) -> torch.Tensor:
+            return self.head(self.table((4 * images.mean((1, 2, 3))).long().clamp(0, 3)))
+
+    module = Irregular()
+    network = FlatModule(module, trace_structure(module, torch.rand(2, 1, 4, 4), (), lambda x: x))
+    start = network.to_vector()
+    plain = replace(TRAINING_CONFIG, optimizer=optimizer, weight_decay=0.1)
+    clipped = replace(plain, max_gradient_norm=1e9)
+    vectors = [study(network, start, COHORT, one).vector for one in (plain, clipped, plain)]
+    assert (vectors[0] != start).all()
+    assert len({vector.tobytes() for vector in vectors}) == 1
 
 
 def test_local_training_is_deterministic_per_twin_and_round(
