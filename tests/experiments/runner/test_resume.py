@@ -6,16 +6,20 @@ import shutil
 import signal
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from p2pftl.cli.outcomes import TIME_LIMIT_EXIT_CODE
 from p2pftl.core.errors import CheckpointError
-from p2pftl.core.events import Event, RunFinished, TwinDone
+from p2pftl.core.events import Event, RoundDone, RunFinished, TwinDone
 from p2pftl.core.utils import state_codec
 from p2pftl.core.utils.state_codec import pack_state
+from p2pftl.experiments.runner import checkpoints
+from p2pftl.experiments.runner.checkpoints import CheckpointSaver
 from p2pftl.experiments.runner.event_sinks import DivergenceCheck
 from p2pftl.experiments.runner.run_folder import STATE_FOLDER
 from p2pftl.reporting.results.event_log import EventRecorder
@@ -242,6 +246,38 @@ def test_async_run_resumed_after_first_twin_finished_can_be_extended(
     assert stopped.summary["status"] == "interrupted"
     assert run_locally("--resume", out, out=out).summary["status"] == "done"
     assert "continuing after" in run_locally("--resume", out, "--set", "rounds=4", out=out).out
+
+
+@pytest.mark.parametrize(
+    ("megabytes", "seconds", "delay"),
+    [(1, 5.0, 0), (180, 5.0, 225), (180, 600.0, 225), (180, 0, 0)],
+)
+def test_first_checkpoint_waits_until_its_predicted_cost_is_two_percent(
+    megabytes: int, seconds: float, delay: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 1000.0)
+    monkeypatch.setattr(checkpoints, "time", clock)
+    saver = CheckpointSaver(tmp_path, 9, seconds, lambda: False, model_bytes=megabytes * 10**6)
+    saver(Mock(RoundDone, round=0))
+    assert saver.is_due() == (not delay)
+    clock.monotonic = lambda: 999.0 + delay
+    assert not (delay and saver.is_due())
+    clock.monotonic = lambda: 1001.0 + delay
+    assert saver.is_due()
+
+
+@pytest.mark.slow
+def test_run_that_ends_before_its_first_checkpoint_can_be_extended(
+    short_run: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checkpoints, "MODEL_BYTES_PER_SECOND", 1.0)
+    file = short_run.folder.parent / "storm.yaml"
+    first = run_locally(file, "--set", "checkpoint.seconds=5", out=tmp_path / "first")
+    assert not list(first.folder.glob(f"{STATE_FOLDER}/checkpoint-*"))
+    whole = run_locally(file, "--set", "rounds=5", out=tmp_path / "whole")
+    extended = run_locally("--resume", first.folder, "--set", "rounds=5", out=first.folder)
+    assert extended.summary["rounds"] == 5
+    assert (extended.digest, extended.models) == (whole.digest, whole.models)
 
 
 @pytest.mark.slow
