@@ -66,27 +66,37 @@ def measure_run(file: Path, packages: Path) -> tuple[dict[str, float], str]:
     return figures, summary["digest"]
 
 
-def main() -> None:
-    """Print the figures of this checkout, and their ratios to those of the base."""
-    options = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    options.add_argument("--twins", type=int, default=100)
-    options.add_argument("--base", help="git revision, or folder of another checkout")
-    given = options.parse_args()
+def print_comparison(
+    scenario: dict[str, object], warm_up: dict[str, object], base: str | None
+) -> None:
+    """Print a scenario's figures in this checkout, and their ratios to those of `base`.
+
+    Args:
+        warm_up: the keys to change for a small first run, which fills the caches
+    """
     with TemporaryDirectory() as name, ThreadPoolExecutor(2) as pool:
-        file = Path(name, "many.yaml")
-        scenario = describe_scenario(given.twins)
-        sources = [str(ROOT), *filter(None, [given.base])]
+        file = Path(name, "scenario.yaml")
+        sources = [str(ROOT), *filter(None, [base])]
         packages = [install_checkout(one, Path(mkdtemp(dir=name)))[1] for one in sources]
-        # A small run fills the caches.
-        file.write_text(yaml.safe_dump(scenario | {"topology": {"use": "ring", "twins": 3}}))
+        file.write_text(yaml.safe_dump(scenario | warm_up))
         list(pool.map(partial(measure_run, file), packages))
         file.write_text(yaml.safe_dump(scenario))
         results = list(pool.map(partial(measure_run, file), packages))
     this, *bases = (figures for figures, _ in results)
     print("digest:", *(digest[:12] for _, digest in results))
     for key, value in this.items():
-        ratios = (f"/ {base[key]:.4g} = {value / base[key]:.3f}" for base in bases)
+        ratios = (f"/ {other[key]:.4g} = {value / other[key]:.3f}" for other in bases)
         print(f"{key}: {value:.4g}", *ratios)
+
+
+def main() -> None:
+    """Print the figures of this checkout, and their ratios to those of the base."""
+    options = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    options.add_argument("--twins", type=int, default=100)
+    options.add_argument("--base", help="git revision, or folder of another checkout")
+    given = options.parse_args()
+    warm_up: dict[str, object] = {"topology": {"use": "ring", "twins": 3}}
+    print_comparison(describe_scenario(given.twins), warm_up, given.base)
 
 
 if __name__ == "__main__":
