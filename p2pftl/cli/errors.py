@@ -16,6 +16,7 @@ from typer.core import TyperGroup, TyperOption
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError, explain_out_of_memory
 from p2pftl.core.plugins.policy_files import locate_user_error
+from p2pftl.core.utils.library_versions import find_typer_error
 from p2pftl.core.utils.log_file import format_traceback
 from p2pftl.core.utils.logs import isolate_command_logging, show_notices
 from p2pftl.core.utils.optional import suggest_install
@@ -91,11 +92,12 @@ class ErrorHandlingGroup(TyperGroup):
         except BrokenPipeError:
             close_stdout()
             raise typer.Exit(1) from None
+        except (typer.Exit, typer.Abort):
+            raise
+        except find_typer_error() as error:  # a usage error, which typer prints
+            error.message = escape_control_characters(error.message)
+            raise
         except Exception as error:
-            if isinstance(error, typer.TyperException | typer.Exit | typer.Abort):
-                if isinstance(error, typer.TyperException):
-                    error.message = escape_control_characters(error.message)
-                raise  # usage errors and exits, which typer handles
             # Problems that the user can fix exit with code 2. Anything else is unexpected.
             if isinstance(error, OSError) and error.errno in PATH_ERRNOS:
                 name = str(error.filename or "")[:MAX_NAME_LENGTH]

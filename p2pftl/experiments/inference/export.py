@@ -115,7 +115,7 @@ def _convert_model(model: TrainedModel, format: str) -> tuple[bytes, float]:
 
 def _export_program(network: nn.Module, example: Inputs) -> torch.export.ExportedProgram:
     batch = ({0: torch.export.Dim.AUTO},) * len(example) if len(example[0]) > 1 else None
-    return torch.export.export(network, example, dynamic_shapes=batch)
+    return torch.export.export(network, example, dynamic_shapes=batch, strict=False)
 
 
 def _convert_to_torch(network: nn.Module, example: Inputs, model: TrainedModel) -> Conversion:

@@ -9,6 +9,7 @@ import torch
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.core.utils.library_versions import list_cpu_features
 from p2pftl.learning.config import ComputeSettings, Device, DeviceChoice, Precision
 
 _DENSE_BACKBONES = (
@@ -62,10 +63,10 @@ def autocast_compute(compute: ComputeSettings) -> contextlib.AbstractContextMana
 
 def detect_bf16_instructions() -> str:
     """Return the best bfloat16 instructions of this processor: "amx", "avx512_bf16" or ""."""
-    capabilities = torch.cpu.get_capabilities()
-    if capabilities.get("amx_tile") and capabilities.get("amx_bf16"):
+    features = list_cpu_features()
+    if {"amx_tile", "amx_bf16"} <= features:
         return "amx"
-    return "avx512_bf16" if capabilities.get("avx512_bf16") else ""
+    return "avx512_bf16" if "avx512_bf16" in features else ""
 
 
 def resolve_device_name(choice: DeviceChoice) -> Device:

@@ -114,7 +114,7 @@ def test_evaluate_uses_requested_device(folder: Path) -> None:
 
 
 def test_auto_precision_on_gpu_ignores_cpu_instructions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_bf16": True})
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_bf16": True}, raising=False)
     with use_gpu():
         for device, precision in (("auto", "fp32"), ("cpu", "bf16")):
             compute = ComputeSettings(precision="auto", device=device)

@@ -1,0 +1,66 @@
+"""Bridge the differences between the supported versions of torch, typer and Ray.
+
+No other module asks for a library's version, or whether a library has a name. Remove a branch when
+the lower bound in pyproject.toml passes it. `make test-oldest` runs the branches for old versions.
+Libraries are imported within the functions, because the command line starts without torch.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from importlib import import_module
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+
+def is_exporting() -> bool:
+    """Return whether `torch.export.export(strict=False)` is tracing the calling code."""
+    import torch
+
+    if hasattr(torch.compiler, "is_exporting"):
+        return torch.compiler.is_exporting()
+    # In torch 2.6, `torch.compile` sets both flags, and such an export only the first.
+    return torch.compiler.is_compiling() and not torch.compiler.is_dynamo_compiling()
+
+
+def disable_tensor_float_32() -> None:
+    """Make a GPU compute matrix products and convolutions in full float32 precision."""
+    import torch
+
+    backends: Any = torch.backends
+    backends.cudnn.allow_tf32 = False  # torch.export fails unless this agrees with `conv`
+    if hasattr(backends.cudnn, "conv"):  # since torch 2.9
+        backends.cudnn.conv.fp32_precision = "ieee"
+        backends.cuda.matmul.fp32_precision = "ieee"
+    else:
+        backends.cuda.matmul.allow_tf32 = False
+
+
+def list_cpu_features() -> set[str]:
+    """Return this processor's instruction sets, such as "avx512_bf16", as far as they are known."""
+    import torch
+
+    if hasattr(torch.cpu, "get_capabilities"):
+        return {name for name, value in torch.cpu.get_capabilities().items() if value}
+    with suppress(OSError):  # only Linux has this file, which uses the same names
+        return set(Path("/proc/cpuinfo").read_text().split())
+    return set()
+
+
+def find_typer_error() -> Any:
+    """Return the base class of typer's usage errors.
+
+    It belongs to click before typer 0.26, and has no public name in some later versions.
+    """
+    ancestors = import_module("typer").BadParameter.__mro__
+    return ancestors[ancestors.index(Exception) - 1]
+
+
+def does_ray_enable_tokens() -> bool:
+    """Return whether `ray.init` switches to token authentication if RAY_AUTH_MODE is not set.
+
+    An older Ray starts an open cluster instead. It reads that variable only when it is imported.
+    """
+    major, minor = version("ray").split(".")[:2]
+    return (int(major), int(minor)) >= (2, 60)
