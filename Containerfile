@@ -14,7 +14,7 @@ COPY pyproject.toml setup.py constraints.txt README.md LICENSE /src/
 COPY p2pftl /src/p2pftl
 COPY scenarios /src/scenarios
 COPY topologies /src/topologies
-RUN pip install --no-cache-dir --constraint /src/constraints.txt '/src[pacs,pretrained,volumes]' \
+RUN pip install --no-cache-dir --constraint /src/constraints.txt '/src[hospital]' \
     && rm -r /src \
     && useradd --uid 1000 node
 

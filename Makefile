@@ -29,18 +29,18 @@ $(READY): pyproject.toml constraints.txt
 	touch $@
 
 $(DEV): $(READY)
-	$(INSTALL) --editable '.[compressed,pretrained,dev]'
+	$(INSTALL) --editable '.[dev]'
 	touch $@
 
 run: $(READY)
 	@$(COMPILE)
 	$(BIN)/p2pftl run scenarios/quickstart.yaml $(if $(OUT),--out $(OUT))
 
-$(VENV)/pacs-ready: $(READY)
-	$(INSTALL) --editable '.[pacs]'
+$(VENV)/hospital-ready: $(READY)
+	$(INSTALL) --editable '.[hospital]'
 	touch $@
 
-demo-hospital: $(VENV)/pacs-ready
+demo-hospital: $(VENV)/hospital-ready
 	$(BIN)/python -m examples.hospital $(if $(OUT),--out $(OUT))
 
 test: $(DEV)
@@ -48,7 +48,7 @@ test: $(DEV)
 	$(BIN)/python -m pytest $(PARALLEL) $(TESTS)
 
 $(VENV)/extras-ready: $(VENV)/docs-ready
-	$(INSTALL) --editable '.[lidc,mlflow,wandb]'
+	$(INSTALL) --editable '.[experiments,lidc]'
 	touch $@
 
 test-all: $(VENV)/extras-ready

@@ -1,5 +1,6 @@
 # Three hospitals tell which organs a CT slice shows, and each spends at most epsilon 8 on any of its patients,
 # with all their slices (docs/how-to/privacy.md). Afterwards: p2pftl audit RUN.
+# It needs the extra `privacy`.
 name: private
 seed: 7
 rounds: 6

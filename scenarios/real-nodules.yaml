@@ -1,5 +1,5 @@
 # Benign or malignant lung nodules (LIDC-IDRI, CC BY 3.0): one twin for each of nine real scanner groups.
-# It downloads ResNet-18, and needs the extra `pretrained`. Get the data first: docs/how-to/lidc.md.
+# It downloads ResNet-18, and needs the extra `data`. Get the data first: docs/how-to/lidc.md.
 name: real-nodules
 seed: 1
 rounds: 3

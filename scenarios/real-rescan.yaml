@@ -1,6 +1,6 @@
 # Unlike scanners on real images: lung nodules (LIDC-IDRI, CC BY 3.0) are assigned to six twins at random, and five of them
 # rescan their patients with another kernel, dose or calibration. See docs/how-to/rescan.md.
-# It downloads ResNet-18, and needs the extra `pretrained`. Get the data first: docs/how-to/lidc.md.
+# It downloads ResNet-18, and needs the extra `data`. Get the data first: docs/how-to/lidc.md.
 name: real-rescan
 seed: 1
 rounds: 3

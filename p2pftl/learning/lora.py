@@ -24,7 +24,7 @@ from annotated_types import Ge, Gt, Interval, Lt
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, suggest_name
 from p2pftl.core.params import ParameterLayout
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.learning.networks.model_file import LORA_SCALE
 from p2pftl.learning.transfer import PartialTransfer
 
@@ -60,7 +60,7 @@ class Lora(PartialTransfer):
         return names
 
     def add_layers(self, module: nn.Module, layout: ParameterLayout, example: Tensor) -> bool:
-        require_extra("pretrained", "transfer: lora", code=codes.USER_CODE_NOT_LOADED)
+        require_packages("pretrained", "transfer: lora", code=codes.USER_CODE_NOT_LOADED)
         import peft
 
         targets = self._choose_targets(module, layout, example)

@@ -15,6 +15,7 @@ from p2pftl.core.events.facts import (
     TwinPrivacyInfo,
 )
 from p2pftl.core.params import ParameterLayout
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.data.cohort import Shard
 from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.lda.class_statistics import get_last_weight_shape
@@ -148,6 +149,8 @@ def describe_noisy_statistics_guarantee(
     privacy = federation.scenario.privacy
     if privacy is None or not scenario.releases_private_statistics:
         return {}
+    if privacy.randomness != "seed":
+        require_packages("secret noise", "differential privacy with secret noise")
     noise, epsilon = privacy.plan_release()
     twins: dict[str, TwinPrivacyInfo] = {}
     for name, shard in federation.shards.items():

@@ -21,7 +21,7 @@ from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import fit_model
 
 # importorskip would cost every process of the suite seconds
-pytestmark = pytest.mark.skipif(not find_spec("peft"), reason="needs the extra `pretrained`")
+pytestmark = pytest.mark.skipif(not find_spec("peft"), reason="needs the extra `data`")
 COHORT = blobs(8)
 IMAGES = torch.from_numpy(COHORT.images())
 

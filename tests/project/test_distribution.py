@@ -114,14 +114,14 @@ def test_wheel_contains_all_package_files(dist: Path) -> None:
 
 @pytest.mark.nightly
 def test_bundled_scenarios_work_by_name_from_installed_wheel(dist: Path, tmp_path: Path) -> None:
-    program = install_package(next(dist.glob("*.whl")), tmp_path / "env", "")
+    program = install_package(next(dist.glob("*.whl")), tmp_path / "env", "[privacy]")
     for name in ("night-shift", "attack", "private"):  # each refers to another file
         run_program(program, "validate", name, folder=tmp_path)
     run_program(program, "run", "quickstart", "--executor=local", "--out=run", folder=tmp_path)
     assert (tmp_path / "run/report.html").is_file()
 
 
-@pytest.mark.parametrize(("pattern", "extras"), [("*.whl", "[pretrained]"), ("*.tar.gz", "")])
+@pytest.mark.parametrize(("pattern", "extras"), [("*.whl", "[data]"), ("*.tar.gz", "")])
 @pytest.mark.nightly
 def test_tutorial_runs_from_installed_wheel_and_sdist(
     dist: Path, tmp_path: Path, pattern: str, extras: str

@@ -29,7 +29,7 @@ SCENARIO = {
 def test_optuna_search_resumes_after_interrupt_and_selects_by_validation_score(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    pytest.importorskip("optuna", reason="optuna is not installed: pip install '.[optuna]'")
+    pytest.importorskip("optuna", reason="optuna is not installed: pip install '.[experiments]'")
     (tmp_path / "own_source.py").write_text((ROOT / "examples" / "own_source.py").read_text())
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "argv", ["", str(write_scenario(tmp_path, SCENARIO)), "2"])

@@ -1,14 +1,12 @@
 """Report a missing optional package with the `pip install` command that adds it.
 
 p2pftl is not on PyPI, so the commands name the packages themselves and not `p2pftl[extra]`.
+A feature asks only for its own packages, so a user need not install a whole extra.
 """
 
 from __future__ import annotations
 
-import re
 import sys
-from functools import cache
-from importlib.metadata import metadata, requires
 from importlib.util import find_spec
 
 from p2pftl.core import codes
@@ -28,26 +26,30 @@ _PACKAGES = {
     "sklearn": "scikit-learn",
 }
 _MODULES = {package: module for module, package in _PACKAGES.items()}
-_FOR_DEVELOPERS = ("dev", "docs", "lidc")
+_DECODERS = ("pylibjpeg", "pylibjpeg-libjpeg", "pylibjpeg-openjpeg", "pylibjpeg-rle")
+FEATURES = {
+    "pretrained": ("huggingface_hub", "peft", "timm", "transformers"),
+    "compressed": _DECODERS,
+    "volumes": ("highdicom", "nibabel", "SimpleITK"),
+    "segmentation": ("segmentation-models-pytorch",),
+    "detection": ("pycocotools",),
+    "privacy": ("opacus",),
+    "secret noise": ("opendp",),
+    "explain": ("captum",),
+    "onnx": ("onnx", "onnxruntime", "onnxscript"),
+    "medmnist": ("medmnist",),
+    "pandas": ("pandas",),
+    "tensorboard": ("tensorboard",),
+    "mlflow": ("alembic", "mlflow-skinny", "sqlalchemy"),
+    "wandb": ("wandb",),
+    "pacs": ("dicom-anonymizer", "dicomweb-client", "highdicom", *_DECODERS, "pynetdicom"),
+}
+"""The optional packages of each feature. An extra in pyproject.toml covers several features."""
 
 
-def list_extras() -> list[str]:
-    """Return the names of p2pftl's optional extras, except those for development."""
-    extras = metadata("p2pftl").get_all("Provides-Extra") or ()
-    return sorted(extra for extra in extras if extra not in _FOR_DEVELOPERS)
-
-
-@cache
-def list_extra_packages(extra: str) -> tuple[str, ...]:
-    """Return the packages in one of p2pftl's optional extras, from the installed metadata."""
-    pattern = re.compile(rf"""([\w.-]+).*;.*extra == ["']{extra}["']""")
-    return tuple(match[1] for line in requires("p2pftl") or () if (match := pattern.match(line)))
-
-
-def list_missing_packages(extra: str) -> list[str]:
-    """Return the packages of an extra that are not installed, without importing any."""
-    packages = list_extra_packages(extra)
-    return [name for name in packages if find_spec(_MODULES.get(name, name)) is None]
+def list_missing_packages(feature: str) -> list[str]:
+    """Return the packages of a feature that are not installed, without importing any."""
+    return [name for name in FEATURES[feature] if find_spec(_MODULES.get(name, name)) is None]
 
 
 def format_install_command(*packages: str) -> str:
@@ -55,14 +57,14 @@ def format_install_command(*packages: str) -> str:
     return "pip install " + " ".join(_PACKAGES.get(name, name) for name in packages)
 
 
-def require_extra(
-    extra: str,
+def require_packages(
+    feature: str,
     purpose: str,
     *,
     code: str = codes.CANNOT_USE_MODEL,
     kind: type[P2pftlError] = UsageError,
 ) -> None:
-    """Check that the packages of an extra are installed, without importing them.
+    """Check that the packages of a feature are installed, without importing them.
 
     Args:
         purpose: subject of the message, such as "drawing figures"
@@ -70,7 +72,7 @@ def require_extra(
     Raises:
         P2pftlError: of `kind` and with `code`, if one is missing
     """
-    if missing := list_missing_packages(extra):
+    if missing := list_missing_packages(feature):
         problem = f"{purpose} needs {', '.join(missing)} (not installed)"
         raise kind(code, problem, fix=format_install_command(*missing))
 

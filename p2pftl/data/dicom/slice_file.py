@@ -9,7 +9,7 @@ from typing import BinaryIO
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.core.utils.optional import format_install_command, list_extra_packages
+from p2pftl.core.utils.optional import FEATURES, format_install_command
 from p2pftl.data.dicom.dicom_file import (
     MULTI_FRAME_FILE_CAP,
     open_dicom_file,
@@ -49,7 +49,7 @@ def parse_headers(file: BinaryIO, where: str) -> tuple[list[SliceHeader], Binary
         raise make_header_error(where)
     require_image(classify_sop_class(meta.sop_class), where)
     if not can_decode(meta.syntax):
-        command = format_install_command(*list_extra_packages("compressed"))
+        command = format_install_command(*FEATURES["compressed"])
         problem = "pixels are compressed and no decoder for that transfer syntax is installed"
         fix = f"{command}, or decompress the files first"
         raise DataError(codes.NO_DECODER, problem, where=where, fix=fix)

@@ -16,7 +16,7 @@ from annotated_types import Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError, suggest_name
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import open_file
 from p2pftl.data.cache.decode_cache import DecodedItem, FileDecoder, ListedFile
@@ -183,7 +183,7 @@ class _Md5Decoder(FileDecoder[str]):
 
 def _import_info() -> ModuleType:
     """Import `medmnist.info` lazily, because the package takes seconds to import torch."""
-    require_extra("medmnist", "data: medmnist", code=codes.VOLUMES_EXTRA_MISSING, kind=DataError)
+    require_packages("medmnist", "data: medmnist", code=codes.VOLUMES_EXTRA_MISSING, kind=DataError)
     # The package warns if it cannot create its default folder.
     with warnings.catch_warnings(action="ignore"):
         return importlib.import_module("medmnist.info")

@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.files import check_regular_file
 from p2pftl.data.findings import SkipReason
@@ -40,12 +40,12 @@ UNRELIABLE_ORIENTATIONS = frozenset({_NO_ORIENTATION, _TWO_ORIENTATIONS})
 
 
 def require_volume_readers() -> None:
-    """Check that the extra `volumes` is installed.
+    """Check that the packages that read volumes are installed.
 
     Raises:
         DataError: E344
     """
-    require_extra("volumes", "reading volumes", code=codes.VOLUMES_EXTRA_MISSING, kind=DataError)
+    require_packages("volumes", "reading volumes", code=codes.VOLUMES_EXTRA_MISSING, kind=DataError)
 
 
 def read_nifti(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Literal
 from p2pftl.core.plugins.given_objects import list_given_objects
 from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.logs import notices, show_notices
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.experiments.api.models import PathOrText
 from p2pftl.experiments.api.running import restore_torch_settings
 from p2pftl.experiments.api.scenarios import resolve_scenario_arguments
@@ -140,7 +140,7 @@ class Comparison:
         """The table in summary.csv: mean, 95 % interval and verdict per metric and variant."""
         from p2pftl.experiments.comparison.output.result_files import SUMMARY_CSV
 
-        require_extra("pandas", "a table")
+        require_packages("pandas", "a table")
         import pandas
 
         return pandas.read_csv(self.path / SUMMARY_CSV, dtype={"variant": str})

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 def make_table(rows: Sequence[object], columns: list[str] | None) -> DataFrame:
     """Return the rows as a DataFrame. Pass None for `columns` if the rows are mappings."""
-    require_extra("pandas", "a table")
+    require_packages("pandas", "a table")
     import pandas
 
     return pandas.DataFrame(rows, columns=columns)

@@ -18,7 +18,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.trust import withhold_trust
 from p2pftl.core.utils.atomic_write import write_atomically
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import attach_bags
 from p2pftl.data.colour import to_pillow_layout
@@ -80,7 +80,7 @@ class SaliencyPageWriter:
             problem = "saliency maps are made for single-label classifiers of 2-D images only"
             fix = "leave out --explain or --images"
             raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(model.path), fix=fix)
-        require_extra("explain", "a saliency map")
+        require_packages("explain", "a saliency map")
         self.model = model
         self.grad_cam = GradCam(model.network, make_probe_images(model.task, model.data)[:1])
 

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.experiments.inference.trained_model import TrainedModel, make_write_error
 from p2pftl.learning.networks.covariates import split_covariates
 from p2pftl.learning.networks.model_file import CARD_KEY, encode_card
@@ -51,7 +51,7 @@ def export_model(model: TrainedModel, format: str, folder: Path) -> tuple[Path, 
             if the file cannot be written
     """
     if format == "onnx":
-        require_extra("onnx", "the ONNX export")
+        require_packages("onnx", "the ONNX export")
     if format == "safetensors" and folder.resolve() == model.path.parent.resolve():
         folder /= COMPLETE_FOLDER  # do not overwrite the original model file
     file = folder / f"{model.path.stem}{FORMATS[format][0]}"

@@ -20,7 +20,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.params import Vector
 from p2pftl.core.plugins.registry import find_policy
 from p2pftl.core.utils.cache_folder import get_cache_folder
-from p2pftl.core.utils.optional import format_install_command, list_extras, list_missing_packages
+from p2pftl.core.utils.optional import FEATURES, format_install_command, list_missing_packages
 from p2pftl.core.utils.resources import count_usable_cores
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
@@ -52,9 +52,9 @@ def examine_installation() -> Iterator[Row]:
     yield "Python", platform.python_version()
     yield from ((name, version(name)) for name in ("torch", "torchvision", "ray"))
     yield "", ""
-    for extra in list_extras():
-        missing = list_missing_packages(extra)
-        yield extra, f"missing: {format_install_command(*missing)}" if missing else "installed"
+    for feature in FEATURES:
+        missing = list_missing_packages(feature)
+        yield feature, f"missing: {format_install_command(*missing)}" if missing else "installed"
     yield "", ""
     yield from _describe_machine()
     yield "", ""

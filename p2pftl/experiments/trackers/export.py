@@ -36,7 +36,7 @@ def export_run(run: Path, tracker: Tracker) -> str:
     except Exception as error:  # trackers raise many types, whose messages may hold a password
         raise CheckpointError(
             codes.OUTPUT_NOT_WRITABLE,
-            f"the export to {tracker.extra} failed ({type(error).__name__})",
+            f"the export to {tracker.package} failed ({type(error).__name__})",
             where=str(run),
             fix="check that this folder can be written; for mlflow also that --uri is reachable,"
             " and that the experiment has not been deleted",

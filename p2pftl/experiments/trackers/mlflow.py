@@ -40,7 +40,7 @@ class MLflow(Tracker):
     uri: str = ""
     experiment: str = ""
 
-    extra = "mlflow"
+    package = "mlflow"
 
     @contextmanager
     def start_run(self, run: TrackedRun) -> Iterator[WritePoints]:

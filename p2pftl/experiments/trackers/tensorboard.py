@@ -18,7 +18,7 @@ from p2pftl.experiments.trackers.tracker import TrackedRun, Tracker, WritePoints
 class TensorBoard(Tracker):
     """Log learning curves and settings to sinks/tensorboard/ in the run folder."""
 
-    extra = "tensorboard"
+    package = "tensorboard"
 
     @contextmanager
     def start_run(self, run: TrackedRun) -> Iterator[WritePoints]:
@@ -30,11 +30,11 @@ class TensorBoard(Tracker):
             writer.flush()
 
         library: Any = tensorboard  # it has no types
-        shutil.rmtree(run.folder / self.extra, ignore_errors=True)
-        with closing(library.SummaryWriter(run.folder / self.extra)) as writer:
+        shutil.rmtree(run.folder / self.package, ignore_errors=True)
+        with closing(library.SummaryWriter(run.folder / self.package)) as writer:
             lines = [f"    {key}: {value}" for key, value in run.settings.items()]
             writer.add_text("settings", "\n".join(lines))
             yield write_points
 
     def format_viewer_command(self, folder: Path) -> str:
-        return shlex.join(["tensorboard", "--logdir", str(folder / self.extra)])
+        return shlex.join(["tensorboard", "--logdir", str(folder / self.package)])

@@ -14,7 +14,7 @@ from typing import ClassVar
 import yaml
 
 from p2pftl.core.events import Event, RunFinished, SinkPolicy
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
 from p2pftl.experiments.trackers.curves import CurveBuilder, CurvePoint
 
@@ -51,7 +51,7 @@ class TrackedRun:
 class Tracker(SinkPolicy):
     """Base class for sinks that log a run's learning curves to an experiment tracker."""
 
-    extra: ClassVar[str]
+    package: ClassVar[str]
 
     @abstractmethod
     def start_run(self, run: TrackedRun) -> AbstractContextManager[WritePoints]:
@@ -67,7 +67,7 @@ class Tracker(SinkPolicy):
         Raises:
             UsageError: E620
         """
-        require_extra(self.extra, f"the sink {self.extra}")
+        require_packages(self.package, f"the sink {self.package}")
 
     @contextmanager
     def open(self, folder: Path) -> Iterator[Callable[[Event], None]]:

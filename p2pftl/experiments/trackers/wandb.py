@@ -40,7 +40,7 @@ class WeightsAndBiases(Tracker):
 
     project: str = ""
 
-    extra = "wandb"
+    package = "wandb"
 
     @contextmanager
     def start_run(self, run: TrackedRun) -> Iterator[WritePoints]:
@@ -53,7 +53,7 @@ class WeightsAndBiases(Tracker):
             for step, group in groupby(points, lambda point: point.step):
                 tracked.log({"round": step, **{name: value for name, _, value in group}})
 
-        shutil.rmtree(run.folder / self.extra, ignore_errors=True)
+        shutil.rmtree(run.folder / self.package, ignore_errors=True)
         tracked = wandb.init(
             mode="offline",
             dir=run.folder,
@@ -76,4 +76,4 @@ class WeightsAndBiases(Tracker):
                     wandb.teardown()
 
     def format_viewer_command(self, folder: Path) -> str:
-        return shlex.join(["wandb", "sync", str(folder / self.extra / "latest-run")])
+        return shlex.join(["wandb", "sync", str(folder / self.package / "latest-run")])

@@ -128,6 +128,8 @@ def write_starter_scenario(
     missing = list_missing_packages("pretrained")
     if imported.use == "volumes":
         missing += list_missing_packages("segmentation")
+    if imported.use.endswith("_boxes"):
+        missing += list_missing_packages("detection")
     return replace(
         starter,
         path=path,

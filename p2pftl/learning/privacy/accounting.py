@@ -20,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.core.utils.logs import guard_root_logger
+from p2pftl.core.utils.optional import require_packages
 
 RENYI_ORDERS = np.array([*(1 + k / 10 for k in range(1, 100)), *range(11, 64), 128, 256, 512, 1024])
 """Much noise needs high orders, little noise fractional ones near 1."""
@@ -110,6 +111,7 @@ def _compute_divergences(
 
 @cache
 def import_opacus(analysis: str) -> Any:
-    """Return a module of `opacus.accountants.analysis`."""
+    """Return a module of `opacus.accountants.analysis`, or raise E620 without Opacus."""
+    require_packages("privacy", "differential privacy")
     with guard_root_logger():
         return import_module(f"opacus.accountants.analysis.{analysis}")

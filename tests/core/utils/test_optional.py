@@ -1,18 +1,22 @@
 """A missing optional package is one error with the `pip install` command that adds it."""
 
+import re
 import sys
 import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from p2pftl.core.errors import ScenarioError, UsageError
 from p2pftl.core.plugins.policy_files import PolicyFile, import_policy_file
-from p2pftl.core.utils.optional import list_extra_packages, require_extra, suggest_install
+from p2pftl.core.utils.optional import FEATURES, require_packages, suggest_install
 from p2pftl.scenario.load import load_scenario
 
-PROJECT = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
-EXTRAS = {
+ROOT = Path(__file__).parents[3]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+EXTRAS = PROJECT["optional-dependencies"]
+COMMANDS = {
     "mlflow": "alembic mlflow-skinny sqlalchemy",
     "onnx": "onnx onnxruntime onnxscript",
     "pandas": "pandas",
@@ -22,14 +26,36 @@ EXTRAS = {
 }
 
 
-@pytest.mark.parametrize(("extra", "packages"), EXTRAS.items())
-def test_missing_optional_dependency_error_lists_packages_to_install(monkeypatch, extra, packages):
-    assert len(list_extra_packages(extra)) == len(PROJECT["optional-dependencies"][extra])
+def list_packages(extra: str) -> set[str]:
+    packages = set()
+    for requirement in map(Requirement, EXTRAS[extra]):
+        packages.add(requirement.name)
+        if requirement.name == "p2pftl":
+            packages.update(*map(list_packages, requirement.extras))
+    return packages
+
+
+@pytest.mark.parametrize(("feature", "packages"), COMMANDS.items())
+def test_missing_optional_dependency_error_lists_packages_to_install(
+    monkeypatch, feature, packages
+):
     for package in packages.split():
         monkeypatch.setitem(sys.modules, package.removesuffix("-skinny"), None)
     with pytest.raises(UsageError) as caught:
-        require_extra(extra, "this")
+        require_packages(feature, "this")
     assert (caught.value.code, caught.value.fix) == ("E620", f"pip install {packages}")
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+def test_one_extra_for_users_installs_all_packages_of_a_feature(feature):
+    extras = EXTRAS.keys() - {"dev", "docs", "lidc"}
+    assert any(set(FEATURES[feature]) <= list_packages(extra) for extra in extras)
+
+
+def test_install_line_of_readme_covers_its_section_on_own_images():
+    (extra,) = re.findall(r"\$ pip install .*\[(\w+)\]", (ROOT / "README.md").read_text())
+    for feature in ("pretrained", "compressed", "volumes", "segmentation", "detection"):
+        assert set(FEATURES[feature]) <= list_packages(extra)
 
 
 @pytest.mark.parametrize(

@@ -129,7 +129,7 @@ def test_dicom_reader_matches_pydicom_or_rejects_file_with_reason() -> None:
 @pytest.mark.parametrize("size_cap", [2**16, pytest.param(2**30, marks=pytest.mark.slow)])
 @pytest.mark.slow
 def test_dicom_reader_hu_values_match_pydicom_across_transfer_syntaxes(size_cap: int) -> None:
-    pytest.importorskip("libjpeg", reason="needs the extra `compressed`")
+    pytest.importorskip("libjpeg", reason="needs the extra `data`")
     syntaxes = Counter[str]()
     with silence_pydicom():
         for name, raw in read_collected_files():

@@ -156,7 +156,7 @@ def test_losslessly_compressed_dicom_decodes_to_same_pixels(
     tmp_path: Path, syntax: pydicom.uid.UID
 ) -> None:
     if syntax == JPEG2000Lossless:
-        pytest.importorskip("openjpeg", reason="needs the extra `compressed`")
+        pytest.importorskip("openjpeg", reason="needs the extra `data`")
     stored = make_generator(2, "stored").integers(0, 4096, (64, 64)).astype("<u2")
     plain = write(
         tmp_path / "a.dcm",
@@ -203,7 +203,7 @@ def test_dicom_reader_rejects_jpeg_stream_whose_size_contradicts_header(
         + b"\0"
         + b"\xfe\xff\xdd\xe0\0\0\0\0"
     )
-    pytest.importorskip("openjpeg", reason="needs the extra `compressed`")
+    pytest.importorskip("openjpeg", reason="needs the extra `data`")
     path = write(tmp_path / "a.dcm", elements() | {PIXELS: ("OB", frame)}, JPEG2000Lossless)
     catch_dicom_error(lambda: read(path), "E323")
 

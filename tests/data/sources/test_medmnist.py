@@ -20,7 +20,7 @@ from p2pftl.data.sources.medmnist import MedMnist
 from tests.support.data.archives import REAL, catch_archive_error
 
 pytestmark = pytest.mark.skipif(
-    bool(list_missing_packages("medmnist")), reason="needs the extra `medmnist`"
+    bool(list_missing_packages("medmnist")), reason="needs the extra `experiments`"
 )
 
 

@@ -87,7 +87,7 @@ def test_failing_event_sink_is_closed_and_reported_without_stopping_run(tmp_path
 def test_example_tensorboard_sink_writes_readable_merge_weights(tmp_path: Path) -> None:
     reader = pytest.importorskip(
         "tensorboard.backend.event_processing.event_accumulator",
-        reason="tensorboard is not installed: pip install '.[tensorboard]'",
+        reason="tensorboard is not installed: pip install '.[experiments]'",
     )
     ran = run_locally(EXAMPLE, *SHORT, out=tmp_path / "out")
     assert "stopped" not in ran.out

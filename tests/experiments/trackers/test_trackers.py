@@ -121,7 +121,7 @@ def export(*arguments: object) -> Any:
 
 def require(tracker: str) -> None:
     if find_spec(tracker) is None:
-        pytest.skip(f"{tracker} is not installed: pip install '.[{tracker}]'")
+        pytest.skip(f"{tracker} is not installed: pip install '.[experiments]'")
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from tests.support.hospital.pacs_studies import send as send_objects
 from tests.support.scanner.ct_headers import event, image, report
 from tests.support.waiting import NEVER, PATIENCE, wait_for
 
-pynetdicom = pytest.importorskip("pynetdicom", reason="the extra pacs is not installed")
+pynetdicom = pytest.importorskip("pynetdicom", reason="the extra hospital is not installed")
 
 CT_IMAGE, DOSE_REPORT = "1.2.840.10008.5.1.4.1.1.2", "1.2.840.10008.5.1.4.1.1.88.67"
 MR_IMAGE, EXPLICIT = "1.2.840.10008.5.1.4.1.1.4", "1.2.840.10008.1.2.1"

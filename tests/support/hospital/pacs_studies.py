@@ -28,8 +28,8 @@ from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.scanner.synthetic.dicom_write import DicomStudy, create_ct_slice, make_uid
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_rtstruct, write_seg
 
-pynetdicom = pytest.importorskip("pynetdicom", reason="the extra pacs is not installed")
-pytest.importorskip("dicomanonymizer", reason="the extra pacs is not installed")
+pynetdicom = pytest.importorskip("pynetdicom", reason="the extra hospital is not installed")
+pytest.importorskip("dicomanonymizer", reason="the extra hospital is not installed")
 
 PATIENT, CALLER, TWIN, KEY = "Mustermann4711", "PACS", "ct-01", b"k" * 32
 SCANNERS = {TWIN: ScannerRule(station="SYNTH")}

@@ -13,7 +13,7 @@ from pydicom.uid import ComprehensiveSRStorage, ImplicitVRLittleEndian, Segmenta
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.hospital.pacs.receiver.bounded_socket import BoundedSocket
 from p2pftl.hospital.pacs.receiver.receive import VERIFICATION
 from p2pftl.hospital.pacs.settings import DicomTls, PacsSettings, parse_dicom_address
@@ -47,11 +47,11 @@ class PacsLink:
         classes: UIDs of the SOP classes to propose
 
     Raises:
-        UsageError: E614 without the extra `pacs`, E640 if the files for TLS cannot be used
+        UsageError: E614 without the extra `hospital`, E640 if the files for TLS cannot be used
     """
 
     def __init__(self, title: str, name: str, tls: DicomTls | None, classes: Sequence[str]) -> None:
-        require_extra("pacs", "calling a PACS", code=codes.DICOMNET_EXTRA_MISSING)
+        require_packages("pacs", "calling a PACS", code=codes.DICOMNET_EXTRA_MISSING)
         destination = parse_dicom_address(name)
         assert destination is not None
         self.name = name

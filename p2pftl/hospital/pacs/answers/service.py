@@ -32,7 +32,7 @@ class PacsResultService:
         open_store: opens a new store connection, once for each thread
 
     Raises:
-        UsageError: E614 without the extra `pacs`, E640 if the files for TLS cannot be used
+        UsageError: E614 without the extra `hospital`, E640 if the files for TLS cannot be used
     """
 
     def __init__(

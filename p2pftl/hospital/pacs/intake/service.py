@@ -12,7 +12,7 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.data.cohort import DataSource
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.folder import DicomSource
@@ -35,11 +35,11 @@ def check_intake(settings: PacsSettings, source: DataSource) -> None:
     """Validate the settings and dependencies for receiving studies, without opening a port.
 
     Raises:
-        UsageError: E614 without the extra `pacs`, E613 for an alarm channel, E640 for the TLS
+        UsageError: E614 without the extra `hospital`, E613 for an alarm channel, E640 for the TLS
             files or a data source that does not read DICOM
         ScenarioError: E1xx for the file of limits
     """
-    require_extra("pacs", "receiving studies", code=codes.DICOMNET_EXTRA_MISSING)
+    require_packages("pacs", "receiving studies", code=codes.DICOMNET_EXTRA_MISSING)
     if not isinstance(source, DicomSource):
         problem = "the federation's data source does not read DICOM"
         fix = "a twin with a scanner needs dicom, labelled_volumes or volumes"

@@ -1,7 +1,7 @@
 """A DICOM server that filters out idle connections before they reach pynetdicom.
 
 pynetdicom spends milliseconds and two threads on each connection, so a flood of idle connections
-would stall it. Requires the `pacs` extra.
+would stall it. Requires the extra `hospital`.
 """
 
 from __future__ import annotations

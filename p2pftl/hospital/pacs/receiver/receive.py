@@ -3,7 +3,7 @@
 Received images and reports are passed to a `DicomObjectHandler`. Objects of any other class are
 acknowledged and dropped, because a PACS aborts its whole job at the first refusal. The receiver
 listens on the loopback address by default. Any other address requires a list of accepted senders
-(AE titles). Requires the `pacs` extra (pynetdicom).
+(AE titles). Requires the extra `hospital` (pynetdicom).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError, describe_os_error
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.data.dicom.dicom_file import FileMeta, read_data_set
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.file_kinds import CT_IMAGE_CLASSES, DOSE_REPORT_CLASSES
@@ -354,7 +354,7 @@ def _create_application_entity(
 
     It supports only C-ECHO until `on_request` adds the storage classes.
     """
-    require_extra("pacs", "receiving DICOM", code=codes.DICOMNET_EXTRA_MISSING)
+    require_packages("pacs", "receiving DICOM", code=codes.DICOMNET_EXTRA_MISSING)
     from pynetdicom import AE, evt
 
     entity = AE(ae_title=title)

@@ -1,7 +1,7 @@
 """Negotiate every storage class and transfer syntax that a sender proposes.
 
 pynetdicom has a switch for this, but it acts on the whole process, and takes the sender's first
-transfer syntax even if that is lossy. Needs the extra `pacs`.
+transfer syntax even if that is lossy. Needs the extra `hospital`.
 """
 
 from __future__ import annotations

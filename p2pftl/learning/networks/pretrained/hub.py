@@ -19,7 +19,7 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.core.utils.terminal_text import status_line
 from p2pftl.learning.config import ModelSpec, PretrainedSpec
@@ -92,7 +92,7 @@ def _read_torchvision(spec: PretrainedSpec) -> PretrainedSpec:
 
 def _read_files(spec: PretrainedSpec) -> PretrainedSpec:
     where = f"model.use = {spec.backbone}"
-    require_extra("pretrained", where, code=codes.USER_CODE_NOT_LOADED)
+    require_packages("pretrained", where, code=codes.USER_CODE_NOT_LOADED)
     if None in (spec.config_file, spec.weights) and spec.backbone.startswith(f"{LOCAL_OWNER}/"):
         problem = "the weights or configuration file of the local model is not set"
         raise _make_error(spec, problem, "set model.weights and model.config_file")

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.networks.weights import check_weights, shorten_names
 
@@ -54,7 +54,7 @@ def build_library_backbone(spec: PretrainedSpec, weights: Weights) -> Backbone:
     """
     if spec.is_torchvision:
         return _build_torchvision(spec, weights)
-    require_extra("pretrained", spec.backbone, code=codes.USER_CODE_NOT_LOADED)
+    require_packages("pretrained", spec.backbone, code=codes.USER_CODE_NOT_LOADED)
     config = json.loads(spec.architecture)
     build = _build_timm if spec.library == "timm" else _build_transformers
     return build(spec, config, weights)

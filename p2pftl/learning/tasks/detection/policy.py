@@ -19,6 +19,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.boxes import ANCHOR_QUANTILES, CROP_PER_ANCHOR, MAX_CROP_SHARE, BoxCohort
 from p2pftl.data.cohort import Cohort
@@ -135,6 +136,7 @@ class Detection(NetworkTask):
 
     def fit_to_data(self, size: int, read_examples: Callable[[], BoxCohort]) -> Self:
         """Fill in the anchors, stride and crop size, or raise E304 without boxes to fit to."""
+        require_packages("detection", "scoring a detector")  # before any twin trains
         anchors = self.anchors
         ratios: tuple[float, ...] = (1.0,)
         if not anchors:

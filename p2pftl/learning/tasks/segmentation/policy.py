@@ -19,7 +19,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.intervals import Floats, estimate_mean, estimate_proportion
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.plugins.requirements import Conflict
-from p2pftl.core.utils.optional import require_extra
+from p2pftl.core.utils.optional import require_packages
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, TrainingConfig
 from p2pftl.learning.tasks.estimates import PredictedCases, Scores, add_macro_averages
 from p2pftl.learning.tasks.interfaces import (
@@ -178,7 +178,9 @@ class Segmentation(NetworkTask):
         levels = LEVELS[self.dimensions]
         classes = len(data.classes) + 1
         if self.builds_on_backbone(data.model):
-            require_extra("segmentation", "a U-Net on a backbone", code=codes.USER_CODE_NOT_LOADED)
+            require_packages(
+                "segmentation", "a U-Net on a backbone", code=codes.USER_CODE_NOT_LOADED
+            )
             from p2pftl.learning.tasks.segmentation.backbone_unet import BackboneUNet
 
             return BackboneUNet(data.model, self.width, classes, 1 + 2 * self.context)
