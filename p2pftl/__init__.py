@@ -26,6 +26,7 @@ logging.getLogger(__name__).addHandler(logging.NullHandler())
 def __getattr__(name: str) -> object:
     """Import the public API lazily, so that commands and workers start quickly."""
     if name in (*__all__, "open"):
+        import_module("p2pftl.core.utils.operating_system").check_operating_system()
         import_module("p2pftl.errors")  # which gives the API's exceptions their public names
         return getattr(import_module("p2pftl.experiments.api"), name)
     if name in _PUBLIC_MODULES:

@@ -1,8 +1,10 @@
-"""Imitate Python on macOS, which lacks some functions of `os`. This proves nothing about a Mac."""
+"""Imitate Python on macOS and Windows, which lack some names. This proves nothing about either."""
 
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -28,3 +30,19 @@ def test_temporary_memmap_without_fallocate_is_writable_and_zeroed(
     array = create_temporary_memmap((3, 200_001), np.int16, tmp_path)
     array[-1, -1] = 5
     assert array.sum() == 5
+
+
+@pytest.mark.parametrize(
+    ("start", "exit_code"),
+    [("from p2pftl.__main__ import main; main()", 2), ("from p2pftl import run", 1)],
+)
+def test_command_line_and_api_on_windows_name_wsl(start: str, exit_code: int) -> None:
+    windows = (
+        "import platform, sys; platform.system = lambda: 'Windows';"
+        "sys.modules.update(dict.fromkeys(['fcntl', 'pwd', 'resource']));"
+    )
+    result = subprocess.run([sys.executable, "-c", windows + start], capture_output=True, text=True)
+    last_line = result.stderr.splitlines()[-1]
+    assert result.returncode == exit_code
+    assert "E609" in last_line
+    assert "WSL 2" in last_line
