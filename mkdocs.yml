@@ -53,6 +53,7 @@ nav:
       - tutorials/own-images.md
       - tutorials/three-hospitals.md
   - Researcher:
+      - how-to/install.md
       - Prepare data:
           - how-to/data.md
           - how-to/folders.md

@@ -1,5 +1,6 @@
 # Four hospitals look for nodules with a Cascade R-CNN, and a scanner behind each of them is watched.
 # The data are synthetic. See docs/how-to/detect.md.
+# It needs the extra `data`.
 name: detection
 seed: 1
 rounds: 8

@@ -1,5 +1,6 @@
 # gossip_lda with differential privacy for each patient, and noise that the sites share under a secure sum.
 # Synthetic data. docs/how-to/privacy.md says what that protects, and what it costs.
+# It needs the extra `privacy`.
 name: private-lda
 seed: 1
 rounds: 2

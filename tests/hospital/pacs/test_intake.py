@@ -114,7 +114,7 @@ def test_missing_image_decoder_logs_install_hint_and_leaves_series_incomplete(be
     last.file_meta.TransferSyntaxUID = MPEG2MPML
     assert bench.receive([*slices, last]) == [0] * 6
     assert (bench.work(), bench.outcomes) == ([("incomplete", 5)], {"no_decoder": 1})
-    assert "extra compressed" in bench.lines[0]
+    assert "extra hospital" in bench.lines[0]
 
 
 def test_scanner_routing_prefers_most_specific_rule_and_skips_ties(tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ OUTCOMES = {
     "unsupported": "associations for a service other than storage and C-ECHO",
     "unneeded": "set aside: classes that are not needed, such as MR, PDF or presentation states",
     "no_decoder": "set aside: images whose transfer syntax has no decoder here; install the extra"
-    " compressed, or send them uncompressed",
+    " hospital, or send them uncompressed",
     "mismatch": "not kept: content that contradicts its class or request, such as MR sent as CT",
     "broken": "not kept: damaged or cut short; CT images are refused (0xC000)",
     "unrouted": "set aside: station, serial or caller is missing, or matches no twin",
