@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2pftl.core.errors import UsageError
+from p2pftl.core.utils import library_versions
 from p2pftl.simulation.ray import address, environment
 
 
@@ -31,5 +32,23 @@ def test_private_cluster_is_refused_after_users_own_ray_init(
 ) -> None:
     monkeypatch.setattr(environment, "_kept_tokens", [])
     monkeypatch.setenv("RAY_AUTH_MODE", "token")  # as `ray.init` leaves it
+    with pytest.raises(UsageError, match="E606"):
+        environment.import_ray_for_loopback()
+
+
+def test_ray_that_would_start_an_open_cluster_is_told_to_demand_a_token(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(library_versions, "version", lambda name: "2.55.1")
+    monkeypatch.setattr(environment, "_kept_tokens", [])
+    assert environment.write_token_file(tmp_path)["RAY_AUTH_MODE"] == "token"
+
+
+def test_private_cluster_is_refused_after_users_own_import_of_an_older_ray(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(library_versions, "version", lambda name: "2.55.1")
+    monkeypatch.setattr(environment, "_has_imported_ray", False)
+    monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
     with pytest.raises(UsageError, match="E606"):
         environment.import_ray_for_loopback()
