@@ -8,7 +8,6 @@ changes only the time that a run takes.
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -21,6 +20,7 @@ from xxhash import xxh3_128_digest
 
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
+from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.core.utils.state_codec import pack_state, unpack_state
 
 if TYPE_CHECKING:
@@ -108,8 +108,7 @@ class ResultCache:
         with ExitStack() as stack:
             if self._folder:
                 with suppress(OSError):  # another machine of a cluster may not see the folder
-                    file = stack.enter_context((self._folder / _name_entry(key)).open("ab"))
-                    fcntl.flock(file, fcntl.LOCK_EX)
+                    stack.enter_context(lock_file(self._folder / _name_entry(key)))
             yield
 
 

@@ -8,11 +8,12 @@ releases if the process holding it dies. A process that frees a slot wakes the n
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import select
 from collections.abc import Iterator
 from pathlib import Path
+
+from p2pftl.core.utils.file_lock import lock_file
 
 WAKE_UP_TIMEOUT = 0.5  # seconds; a process that dies frees its slot without waking the next
 
@@ -25,40 +26,35 @@ class CpuSlots:
     """
 
     def __init__(self, folder: Path, slots: int) -> None:
-        self._slots: list[int] = []  # open as long as this process lives
+        self._gate = folder / "turn"
+        self._slots: list[Path] = []
         with contextlib.suppress(OSError):  # not writable, e.g. another user's: no limit
-            self._gate = os.open(folder / "turn", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC)
             with contextlib.suppress(FileExistsError):
                 os.mkfifo(folder / "turn-freed", 0o600)
             self._freed = os.open(folder / "turn-freed", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
-            self._slots = [
-                os.open(folder / f"turn-{slot}", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC)
-                for slot in range(slots)
-            ]
+            self._slots = [folder / f"turn-{slot}" for slot in range(slots)]
 
     @contextlib.contextmanager
     def acquire(self) -> Iterator[None]:
         """Wait for a slot and hold it within the `with` block. Blocks must not be nested."""
-        if not self._slots:
+        with contextlib.ExitStack() as stack:
+            if self._slots:
+                stack.callback(self._wake_next)  # after the slot is released
+                # One process awaits a slot, and the others queue at the gate.
+                # Without the folder, which a cleaner of /tmp may remove, there is no limit.
+                with contextlib.suppress(FileNotFoundError), lock_file(self._gate):
+                    self._wait_for_slot(stack)
             yield
-            return
-        fcntl.flock(self._gate, fcntl.LOCK_EX)  # one process awaits a slot, the others queue here
-        try:
-            slot = self._wait_for_slot()
-        finally:
-            fcntl.flock(self._gate, fcntl.LOCK_UN)
-        try:
-            yield
-        finally:
-            fcntl.flock(slot, fcntl.LOCK_UN)
-            with contextlib.suppress(BlockingIOError):  # a full pipe wakes the next process too
-                os.write(self._freed, b".")
 
-    def _wait_for_slot(self) -> int:
+    def _wait_for_slot(self, stack: contextlib.ExitStack) -> None:
         while True:
             for slot in self._slots:
                 with contextlib.suppress(BlockingIOError):
-                    fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    return slot
+                    stack.enter_context(lock_file(slot, wait=False))
+                    return
             if select.select([self._freed], [], [], WAKE_UP_TIMEOUT)[0]:
                 os.read(self._freed, 1 << 16)
+
+    def _wake_next(self) -> None:
+        with contextlib.suppress(BlockingIOError):  # a full pipe wakes the next process too
+            os.write(self._freed, b".")

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import fcntl
 import io
 import json
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -18,6 +17,7 @@ from PIL import Image
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import remove_unfinished_files, write_atomically
+from p2pftl.core.utils.file_lock import lock_file
 from studies.lidc import tables
 from studies.lidc.download import download_series
 from studies.lidc.pixels import TAGS, Array, apply_window, extract_images
@@ -57,9 +57,9 @@ class Output:
                 fix = "move it, or choose another folder"
                 raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(folder), fix=fix)
         self._progress.mkdir(parents=True, exist_ok=True)
-        with (self._progress / "lock").open("ab") as file:
+        with ExitStack() as stack:
             try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                stack.enter_context(lock_file(self._progress / "lock", wait=False))
             except BlockingIOError:
                 problem = "another process builds these data"
                 where = str(self._folder)

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import logging
-import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Protocol
@@ -15,6 +13,7 @@ from typing import Protocol
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError, describe_os_error, suggest_name
 from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.core.utils.log_file import LogFile
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.core.utils.resources import count_usable_cores
@@ -553,6 +552,7 @@ def _lock_comparison_folder(out: Path, options: ComparisonOptions) -> Iterator[i
     """
     where = str(out)
     check_outside_scenario(out, options.file, "comparison")
+    stack = ExitStack()
     try:
         is_new = not out.exists()
         out.mkdir(parents=True, exist_ok=True)
@@ -563,8 +563,14 @@ def _lock_comparison_folder(out: Path, options: ComparisonOptions) -> Iterator[i
                 where=where,
                 fix="choose another --out",
             )
-        (out / COMPARISON_FILE).touch()
-        lock = os.open(out / COMPARISON_FILE, os.O_RDONLY)
+        lock = stack.enter_context(lock_file(out / COMPARISON_FILE, wait=False))
+    except BlockingIOError as error:
+        raise UsageError(
+            codes.COMPARISON_LOCKED,
+            "another comparison, or one of its runs, uses this folder",
+            where=where,
+            fix="wait until it ends, or choose another --out",
+        ) from error
     except FileExistsError as error:
         raise UsageError(
             codes.OUTPUT_EXISTS,
@@ -580,21 +586,10 @@ def _lock_comparison_folder(out: Path, options: ComparisonOptions) -> Iterator[i
             fix="choose another --out",
         ) from error
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError as error:
-        os.close(lock)
-        raise UsageError(
-            codes.COMPARISON_LOCKED,
-            "another comparison, or one of its runs, uses this folder",
-            where=where,
-            fix="wait until it ends, or choose another --out",
-        ) from error
-    try:
-        yield lock
+        with stack:  # closed first, because NFS cannot remove the folder of an open file
+            yield lock
     except P2pftlError:
         if is_new and not any(entry.name != COMPARISON_FILE for entry in out.iterdir()):
             (out / COMPARISON_FILE).unlink()
             out.rmdir()
         raise
-    finally:
-        os.close(lock)

@@ -6,18 +6,18 @@ did not begin.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import tempfile
 import time
 from collections.abc import Iterable
+from contextlib import ExitStack
 from pathlib import Path
-from typing import BinaryIO
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, describe_os_error
 from p2pftl.core.plugins.policy_files import CODE_FOLDER, PolicyFile, copy_policy_files
+from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.core.utils.log_file import LOG_FILE, OLD_LOG_FILE, LogFile
 from p2pftl.reporting.report.figures.folder import remove_figures
 from p2pftl.reporting.report.pages import run_report
@@ -90,13 +90,13 @@ class RunFolder:
         self.path = path or choose_run_path(name)
         self.log = LogFile(self.path, enabled=resume)
         self._created_folders: list[Path] = []
-        self._lock: BinaryIO | None = None
+        self._lock = ExitStack()
         self._has_run = self._resumed = resume
         if not resume:
             self._check_free(force)
         try:
             self._create_folders()
-            self._lock = self._lock_folder()
+            self._lock_folder()
         except OSError as error:
             self.remove_unstarted_run()
             raise self._build_access_error("written", error) from error
@@ -132,10 +132,7 @@ class RunFolder:
 
     def close(self) -> None:
         """Release the lock on the run folder."""
-        if self._lock is not None:
-            (self.path / LOCK_FILE).unlink(missing_ok=True)
-            self._lock.close()
-            self._lock = None
+        self._lock.close()
 
     def remove_unstarted_run(self) -> None:
         """Remove the files of a run that never started, so that --out can be used again.
@@ -215,25 +212,19 @@ class RunFolder:
         with tempfile.TemporaryFile(dir=self.path):
             pass  # the folder is writable
 
-    def _lock_folder(self) -> BinaryIO:
-        """Take an exclusive lock on the folder, which is released even if the process crashes.
-
-        Child processes do not inherit the lock.
-        """
-        lock = (self.path / LOCK_FILE).open("ab")
+    def _lock_folder(self) -> None:
+        """Take an exclusive lock on the folder, which is released even if the process crashes."""
+        file = self.path / LOCK_FILE
         try:
-            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._lock.enter_context(lock_file(file, wait=False))
         except BlockingIOError:
-            lock.close()
             raise UsageError(
                 codes.FOLDER_LOCKED,
                 "another process is using this run folder",
                 where=str(self.path),
                 fix="wait until it has ended, or choose another --out",
             ) from None
-        except OSError:  # a file system without locks
-            pass
-        return lock
+        self._lock.callback(file.unlink, missing_ok=True)
 
     def _remove_earlier_run(self) -> None:
         remove_figures(self.path)

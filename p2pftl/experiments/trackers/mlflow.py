@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import secrets
 import shlex
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.experiments.runner.run_folder import KEEP_SUFFIX
 from p2pftl.experiments.trackers.curves import CurvePoint
 from p2pftl.experiments.trackers.tracker import TrackedRun, Tracker, WritePoints
@@ -24,6 +24,7 @@ ENVIRONMENT = {
     "MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT": "true",
     "MLFLOW_HTTP_REQUEST_MAX_RETRIES": "2",  # the default would block the run for minutes
 }
+LOCK_FILE = ".mlflow.lock"
 STATUSES = {"done": "FINISHED", "degraded": "FINISHED", "interrupted": "KILLED", "failed": "FAILED"}
 
 
@@ -53,7 +54,10 @@ class MLflow(Tracker):
             now = round(1000 * time.time())
             client.log_batch(run_id, [Metric(name, y, now, step) for name, step, y in points])
 
-        with _lock_working_folder():
+        with ExitStack() as stack:
+            # Parallel runs must not race to create the database or the experiment.
+            with suppress(OSError):  # a server needs no writable working folder
+                stack.enter_context(lock_file(Path(LOCK_FILE)))
             client: Any = MlflowClient(self._choose_uri())
             run_id = self._replace_run(client, run)
         try:
@@ -86,15 +90,3 @@ class MLflow(Tracker):
             client.delete_run(earlier.info.run_id)
         created = client.create_run(experiment, tags={"p2pftl_run": token}, run_name=run.name)
         return str(created.info.run_id)
-
-
-@contextmanager
-def _lock_working_folder() -> Iterator[None]:
-    """Lock the working folder, so that parallel runs do not race to create the database."""
-    folder = os.open(".", os.O_RDONLY)
-    try:
-        with suppress(OSError):  # a file system without locks
-            fcntl.flock(folder, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(folder)

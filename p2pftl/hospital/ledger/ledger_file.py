@@ -17,7 +17,6 @@ Beside the charges, the ledger holds every decision that a restore must not undo
 
 from __future__ import annotations
 
-import fcntl
 import hmac
 import json
 import logging
@@ -32,6 +31,7 @@ from typing import Any, Literal
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.hospital.ledger.restore_hold import (
     COPIED,
     add_missing_stamp,
@@ -45,6 +45,7 @@ logger = logging.getLogger(__name__)
 
 LEDGER_FOLDER = "privacy"
 LEDGER_FILE = "ledger.sqlite"
+LOCK_FILE = ".ledger.lock"
 MARKER_FILE = "has-ledger"
 STATE_VARIABLE = "XDG_STATE_HOME"
 
@@ -190,16 +191,15 @@ def open_transaction(site: SiteFiles, *, verify: bool = False) -> Iterator[Trans
 
     Raises:
         P2pftlError: E511 if the ledger or its copy is missing, damaged or replaced, E510 if they
-            cannot be written, or any error of `make_ledger_backup_folder`
+            cannot be written, E513 if they cannot be locked, or any error of
+            `make_ledger_backup_folder`
     """
     ledger = _find_ledger(site)
     copy = make_ledger_backup_folder(site) / LEDGER_FILE
     with _translate_errors(ledger, copy), ExitStack() as stack:
         # The second lock is for a copied site folder, which shares only the ledger's copy.
-        for path in (site.secret_file, copy.parent):
-            descriptor = os.open(path, os.O_RDONLY)
-            stack.callback(os.close, descriptor)
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        for folder in (site.secret_file.parent, copy.parent):
+            stack.enter_context(lock_file(folder / LOCK_FILE, is_required=True))
         _synchronise(site, ledger, copy, verify)
         databases = [stack.enter_context(_connect(file)) for file in (ledger, copy)]
         for database in databases:  # a commit must survive a power failure that follows at once

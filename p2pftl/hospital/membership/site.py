@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import fcntl
 import math
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Literal
@@ -19,6 +18,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.events import SinkPolicy
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.hospital.connections import is_loopback
 from p2pftl.hospital.ledger.exclusions import open_cleaned_store
 from p2pftl.hospital.ledger.restore_hold import mark_as_original
@@ -323,21 +323,22 @@ class Site(SiteFiles):
         Nodes take a shared lock, and key renewal takes an exclusive lock.
 
         Raises:
-            UsageError: E512 if another process holds a conflicting lock
+            UsageError: E512 if another process holds a conflicting lock, E510 if the folder cannot
+                be written, E513 if its file system has no locks
         """
-        descriptor = os.open(self.keys_folder, os.O_RDONLY)
-        try:
+        file = self.keys_folder / ".lock"
+        lock = lock_file(file, wait=False, is_shared=not is_exclusive, is_required=True)
+        with ExitStack() as stack:
             try:
-                kind = fcntl.LOCK_EX if is_exclusive else fcntl.LOCK_SH
-                fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+                stack.enter_context(lock)
             except BlockingIOError:
                 problem = "the site's keys are in use"
                 fix = "stop this site's node, or wait for the key renewal to finish"
                 where = str(self.keys_folder)
                 raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix=fix) from None
+            except OSError as error:
+                raise _refuse_unwritable(self.keys_folder, error) from None
             yield
-        finally:
-            os.close(descriptor)
 
     def _list_renewals(self) -> list[int]:
         names = (file.name for file in self.secret_file.parent.glob("site-*.key"))

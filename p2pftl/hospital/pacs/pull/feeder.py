@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -10,6 +9,7 @@ from contextlib import ExitStack, closing
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.hospital.pacs.intake.inbox import Inbox
@@ -129,9 +129,9 @@ class InboxFeeder(ExitStack):
             time.sleep(POLL_S)
 
     def _lock(self, stack: ExitStack) -> None:
-        file = stack.enter_context((self.store.folder / "pull.lock").open("ab"))
+        file = self.store.folder / "pull.lock"
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            stack.enter_context(lock_file(file, wait=False, is_required=True))
         except BlockingIOError:
             problem = (
                 "another pull is running (only one process may fetch studies from the PACS at a"
