@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim.adam import adam
+from torch.optim.adamw import adamw
 from torch.optim.sgd import sgd
 
 from p2pftl.core import codes
@@ -139,7 +140,8 @@ class FunctionalOptimizer:
                 state["step"] = torch.zeros((), dtype=torch.float32, device=parameter.device)
                 state["exp_avg"] = torch.zeros_like(parameter)
                 state["exp_avg_sq"] = torch.zeros_like(parameter)
-        adam(
+        take_step = adamw if self._name == "adamw" else adam
+        take_step(
             parameters,
             gradients,
             exp_avgs=[state["exp_avg"] for state in states],
@@ -147,7 +149,6 @@ class FunctionalOptimizer:
             max_exp_avg_sqs=[],
             state_steps=[state["step"] for state in states],
             fused=True,  # several times faster
-            decoupled_weight_decay=self._name == "adamw",
             **ADAM_DEFAULTS,
             **self._arguments,
         )

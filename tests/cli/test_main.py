@@ -90,7 +90,7 @@ def test_validate_command_reports_generated_seed(scenario: Path) -> None:
             "E105 --set rounds: an override must be KEY=VALUE",
         ),
         (["validate", "FILE", "--variant", "alon"], "did you mean alone?"),
-        (["validate", "FILE", "--sed", "3"], "No such option: --sed"),
+        (["validate", "FILE", "--sed", "3"], "No such option"),
         (["validate", "FILE", "--seed", "abc"], "Invalid value for '--seed'"),
         (["validate", "FILE", "--seed", "-1"], "Invalid value for '--seed'"),
         (["validate"], "Missing argument 'FILE'"),

@@ -103,6 +103,8 @@ def _convert_model(model: TrainedModel, format: str) -> tuple[bytes, float]:
             )
     except Exception as error:  # the converters raise many exception types
         problem = f"the network cannot be converted to {format} ({type(error).__name__})"
+        if format == "onnx":  # an older torch lacks operators, and fails with a newer onnxscript
+            fix += ", or the newest torch and onnxscript"
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix) from error
     if not difference <= TOLERANCE:
         problem = (

@@ -305,5 +305,6 @@ def _select_best_class(boxes: Tensor, logits: Tensor) -> Tensor:
 def _find_ignored(boxes: Tensor, regions: Tensor) -> Tensor:
     """Return a mask of the boxes with over a quarter of their area in one ignored region."""
     inside = boxes[:, None].clamp(regions[:, :2].repeat(1, 2), regions[:, 2:].repeat(1, 2))
-    is_ignored: Tensor = (ops.box_area(inside) > ops.box_area(boxes)[:, None] / 4).any(1)
+    areas = (inside[..., 2:] - inside[..., :2]).prod(-1)
+    is_ignored: Tensor = (areas > ops.box_area(boxes)[:, None] / 4).any(1)
     return is_ignored
