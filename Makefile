@@ -18,7 +18,7 @@ PARALLEL := -n auto --maxprocesses 8 --dist loadgroup --no-loadscope-reorder --d
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup run demo-hospital test test-all test-nightly test-live simulate check guard bench bench-full docs dist clean
+.PHONY: setup run demo-hospital test test-all test-nightly test-oldest test-newest test-live simulate check guard bench bench-full docs dist clean
 
 setup: $(DEV)
 
@@ -59,6 +59,23 @@ test-nightly: $(VENV)/extras-ready
 	@$(COMPILE)
 	$(BIN)/python -m pytest $(PARALLEL) -m 'nightly and not live' $(TESTS)
 
+# Each direct dependency at its lower bound, or at its newest version, in an environment of its own.
+test-oldest: RESOLUTION := lowest-direct
+test-newest: RESOLUTION := highest
+test-oldest test-newest: OTHER = $(VENV)-$(@:test-%=%)
+# Ray starts too slowly without bytecode.
+test-oldest test-newest: export PYTHONDONTWRITEBYTECODE :=
+test-oldest test-newest:
+	rm -rf $(OTHER)
+	$(PYTHON) -m venv $(OTHER)
+	$(OTHER)/bin/python -m pip install --quiet --constraint constraints.txt uv
+	$(OTHER)/bin/uv pip install --quiet --python $(OTHER) --resolution $(RESOLUTION) \
+		$(if $(filter-out auto default,$(TORCH)),--torch-backend $(TORCH)) --editable '.[dev,experiments]'
+	printf '%s\n' '.[hospital,models]' 'flwr[simulation]>=1.42' | $(OTHER)/bin/uv pip compile --quiet --python $(OTHER) - >/dev/null
+	$(OTHER)/bin/p2pftl run quickstart --out $(OTHER)/run
+	$(OTHER)/bin/p2pftl export $(OTHER)/run --twin ct-01 --format torch --out $(OTHER)/export
+	$(OTHER)/bin/python -m pytest -m 'not nightly and not live' -W ignore::DeprecationWarning $(or $(TESTS),@tests/sample.txt)
+
 test-live:
 	@test "$$(id -u)" = 0 && (for tool in Orthanc dciodvfy storescu faketime ip nft tc tinyproxy; do command -v $$tool || exit; done) >/dev/null \
 		&& test -e /usr/share/orthanc/plugins/libOrthancDicomWeb.so \
@@ -97,4 +114,4 @@ dist: $(DEV)
 	$(BIN)/python -m build --outdir $(or $(OUT),dist)
 
 clean:
-	rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(VENV)-oldest $(VENV)-newest build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

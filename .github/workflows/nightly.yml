@@ -14,10 +14,14 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-all, test-nightly]
+        include:
+          - {target: test-all, python: "3.11"}
+          - {target: test-nightly, python: "3.11"}
+          - {target: test-oldest, python: "3.11"}
+          - {target: test-newest, python: "3.14"}  # the newest Python that Ray supports
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       - run: make ${{ matrix.target }}

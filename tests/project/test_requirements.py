@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import sysconfig
 import tomllib
-from importlib.metadata import packages_distributions, version
+from importlib.metadata import distributions, packages_distributions
 from pathlib import Path
 
 import pytest
@@ -61,7 +62,10 @@ def test_oldest_environment_has_exactly_the_lower_bounds() -> None:
         for requirement in map(Requirement, PROJECT["dependencies"] + extras)
         for bound in requirement.specifier
     }
-    assert {name: Version(Version(version(name)).public) for name in bounds} == bounds
+    folders = [sysconfig.get_path("purelib")]  # Ray puts its own copy of psutil on `sys.path`
+    for name, bound in bounds.items():
+        (installed,) = distributions(name=name, path=folders)
+        assert Version(installed.version.partition("+")[0]) == bound, name
 
 
 @pytest.mark.slow
