@@ -139,7 +139,7 @@ def simulate_acquisition(
         ScenarioError: E118 if a setting is outside the range of the model
     """
     check_condition(condition)
-    true = torch.as_tensor(hu)
+    true = torch.as_tensor(hu).contiguous()  # the FFT of torch 2.6 fails on an expanded batch
     if not true.is_floating_point():
         true = true.float()
     side = true.shape[-1]
