@@ -60,7 +60,8 @@ test-nightly: $(VENV)/extras-ready
 	$(BIN)/python -m pytest $(PARALLEL) -m 'nightly and not live' $(TESTS)
 
 # Each direct dependency at its lower bound, or at its newest version, in an environment of its own.
-test-oldest: RESOLUTION := lowest-direct
+# The onnxscript that fits torch 2.6 cannot write files with protobuf 7.
+test-oldest: RESOLUTION := lowest-direct 'protobuf>=6.33,<7'
 test-newest: RESOLUTION := highest
 test-oldest test-newest: OTHER = $(VENV)-$(@:test-%=%)
 # Ray starts too slowly without bytecode.
