@@ -313,7 +313,7 @@ class ComputeSettings:
         precision: number format for the inputs of convolutions and matrix products outside the
             head: fp32, bf16 (bfloat16), or auto (bf16 if it was measured to be faster on this type
             of processor). Parameters, gradients, normalisation, logits and loss always use fp32
-        device: cpu, cuda (an NVIDIA GPU), or auto (the GPU if there is one)
+        device: cpu, cuda (an NVIDIA GPU), or auto (the GPU if a trial on it works)
     """
 
     precision: Precision | Literal["auto"] = "fp32"

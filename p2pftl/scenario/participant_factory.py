@@ -227,7 +227,7 @@ class ParticipantFactory:
 
     def describe_twin(self, name: str, cohorts: Mapping[str, Cohort]) -> dict[str, Any]:
         """Return the fields of a twin's `TwinReady` event (see `describe_twin`)."""
-        from p2pftl.learning.networks.precision import resolve_device_name  # imports torch
+        from p2pftl.learning.networks.device import resolve_device_name  # imports torch
 
         description = describe_twin(
             self.shards[name],

@@ -94,6 +94,7 @@ class Plan(Federation):
         normalisation: `mean` and `std` of the network's input per channel, if it has any
         has_constants: whether the network has frozen parameters or constant buffers
         compute_device: the device that `compute` selects on the machine that made the plan
+        device_note: why the GPU of that machine is not used, or ""
         devices: description of each twin's simulated scanner, empty if `device` is not set
         projection: the projection applied to embeddings for private class statistics. None without
             private statistics, and in a preview.
@@ -107,6 +108,7 @@ class Plan(Federation):
     devices: Mapping[str, Any]
     has_constants: bool = False
     compute_device: str = "cpu"
+    device_note: str = ""
     projection: Projection | None = None
     own_networks: Mapping[str, NetworkInfo] = field(default_factory=dict)
 

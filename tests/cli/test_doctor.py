@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import re
 import sys
 from pathlib import Path
@@ -15,7 +14,7 @@ from typer.testing import CliRunner
 from p2pftl import __version__
 from p2pftl.core import codes
 from tests.support.cli.app import app
-from tests.support.stand_in_gpu import NAME, use_stand_in_gpu
+from tests.support.stand_in_gpu import NAME, NO_DRIVER, use_stand_in_gpu
 
 
 def run_doctor() -> tuple[int, dict[str, str], str]:
@@ -29,11 +28,11 @@ def run_doctor() -> tuple[int, dict[str, str], str]:
 def test_doctor_command_without_gpu_reports_installation_and_trains_on_cpu(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path))
     for module in ("pylibjpeg", "libjpeg", "openjpeg", "rle"):
         monkeypatch.setitem(sys.modules, module, None)
-    code, rows, _ = run_doctor()
+    with use_stand_in_gpu(NO_DRIVER):
+        code, rows, _ = run_doctor()
     assert (code, rows["p2pftl"], rows["volumes"]) == (0, __version__, "installed")
     assert rows["compressed"].endswith(
         "pip install pylibjpeg pylibjpeg-libjpeg pylibjpeg-openjpeg pylibjpeg-rle"
@@ -46,20 +45,21 @@ def test_doctor_command_without_gpu_reports_installation_and_trains_on_cpu(
 
 
 @pytest.mark.parametrize(
-    ("build", "has_driver", "reason"),
-    [(None, True, "without CUDA"), ("13", False, "driver"), ("13", True, "CUDA_VISIBLE_DEVICES")],
+    ("build", "fault", "reason"),
+    [
+        (None, "Torch not compiled with CUDA enabled", "without CUDA"),
+        ("13", NO_DRIVER, "no NVIDIA driver"),
+        ("13", "No CUDA GPUs are available", "CUDA_VISIBLE_DEVICES"),
+    ],
 )
 def test_doctor_command_explains_why_gpu_is_unavailable(
-    monkeypatch: pytest.MonkeyPatch, build: str | None, has_driver: bool, reason: str
+    monkeypatch: pytest.MonkeyPatch, build: str | None, fault: str, reason: str
 ) -> None:
-    def load_library(name: str | None, load: Any = ctypes.CDLL) -> Any:
-        return load((None if has_driver else "absent.so") if name == "libcuda.so.1" else name)
-
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.version, "cuda", build)
-    monkeypatch.setattr(ctypes, "CDLL", load_library)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    assert reason in run_doctor()[1]["GPU"]
+    with use_stand_in_gpu(fault), monkeypatch.context() as patch:
+        patch.setattr(torch.cuda, "device_count", lambda: 0)
+        assert reason in run_doctor()[1]["GPU"]
 
 
 def test_doctor_command_runs_training_step_on_gpu() -> None:

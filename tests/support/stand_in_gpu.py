@@ -21,8 +21,14 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from p2pftl.learning.networks.device import find_gpu_problem
+
 NAME, MEMORY = "Stand-in GPU", 8 * 2**30
 GPU = torch.device("cuda", 0)
+# Messages of torch, for the argument `fault`.
+OLD_DRIVER = "The NVIDIA driver on your system is too old (found version 12040). Please update"
+OLD_CARD = "CUDA error: no kernel image is available for execution on the device"
+NO_DRIVER = "Found no NVIDIA driver on your system. Please check that you have an NVIDIA GPU"
 _RANDOM = ("dropout", "rand", "bernoulli", "normal", "uniform", "multinomial", "attention")
 # They take their other tensors from any device, or read only their shapes.
 _ACROSS_DEVICES = {"copy_", "view_as", "expand_as", "reshape_as", "is_same_size"}
@@ -67,14 +73,18 @@ def _is_cuda(value: object) -> bool:
 class StandInGpu(TorchFunctionMode):
     """The device "cuda" while it is entered.
 
+    Args:
+        fault: the message with which every operation on this device fails, or ""
+
     Attributes:
         generator: its random state, which is not that of the CPU
         backward_passes: how many began at a loss on this device
         convolutions: how many were computed on this device
     """
 
-    def __init__(self) -> None:
+    def __init__(self, fault: str = "") -> None:
         super().__init__()
+        self.fault = fault
         self.generator = torch.Generator()
         self.backward_passes = 0
         self.convolutions = 0
@@ -96,6 +106,8 @@ class StandInGpu(TorchFunctionMode):
         on_gpu = any(map(is_on_gpu, tensors)) if device is None else _is_cuda(device)
         if not on_gpu or name.startswith(("_parse", "_has_compatible")):
             return func(*args, **options)
+        if self.fault:
+            raise RuntimeError(self.fault)
         if name in ("numpy", "__array__"):
             raise TypeError("can't convert cuda:0 device type tensor to numpy")
         if name in _ACROSS_DEVICES:
@@ -227,13 +239,15 @@ def use_gpu() -> AbstractContextManager[StandInGpu | GpuCounter]:
 
 
 @contextmanager
-def use_stand_in_gpu() -> Iterator[StandInGpu]:
-    """Let torch find one GPU, the stand-in."""
-    gpu = StandInGpu()
+def use_stand_in_gpu(fault: str = "") -> Iterator[StandInGpu]:
+    """Let torch find one GPU, the stand-in. See `StandInGpu` for `fault`."""
+    gpu = StandInGpu(fault)
     answers = {
         "is_available": True,
         "device_count": 1,
         "current_device": 0,
+        "get_device_capability": (7, 0),
+        "mem_get_info": (MEMORY, MEMORY),
         "is_current_stream_capturing": False,
         "get_device_properties": SimpleNamespace(name=NAME, total_memory=MEMORY),
     }
@@ -243,4 +257,8 @@ def use_stand_in_gpu() -> Iterator[StandInGpu]:
         patch.setattr(torch.cuda, "default_generators", (gpu.generator,))
         # torch.optim would ask the driver whether a graph is being captured.
         patch.setattr(torch.accelerator, "current_accelerator", lambda *_, **__: None)
-        yield gpu
+        find_gpu_problem.cache_clear()
+        try:
+            yield gpu
+        finally:
+            find_gpu_problem.cache_clear()

@@ -246,7 +246,7 @@ def load_model(
     Args:
         trust: allow the model to run its Python files, and to call any installed package
         network: `use` and arguments that replace those of the file's section `model`
-        device: where the model predicts. `auto` is the GPU if there is one
+        device: where the model predicts. `auto` is the GPU if there is one that works
         task_keys: keys that replace those of the file's section `task`
 
     Raises:
@@ -280,8 +280,10 @@ def load_model(
             raise CheckpointError(code, problem, where=str(path), fix=fix) from None
         raise type(error)(error.code, error.problem, where=str(path), fix=error.fix) from None
     validate_model_card_for_task(card, task, str(path))
-    from p2pftl.learning.networks.precision import choose_device  # imports torch
+    from p2pftl.learning.networks.device import choose_device, explain_cpu_fallback  # imports torch
 
+    if note := explain_cpu_fallback(device):
+        notices.info(f"note {note}")
     data = DataShape(tuple(card["classes"]), size, model)
     loaded = TrainedModel(path, card, task, data, tensors, choose_device(device, "device"))
     _check_probe_predictions(loaded, has_given_code=bool(network or task_keys))

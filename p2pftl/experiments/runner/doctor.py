@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import ctypes
 import math
-import os
 import platform
-import warnings
 from collections.abc import Generator, Iterator
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -96,33 +93,20 @@ def _describe_machine() -> Iterator[Row]:
 
 
 def _describe_gpu() -> Generator[Row, None, bool]:
-    """Yield rows on the CUDA build and the GPU, and return whether a GPU is available."""
+    """Yield rows on the CUDA build and the GPU, and return whether the GPU can be used."""
     import torch
 
+    from p2pftl.learning.networks.device import find_gpu_problem
+
     yield "CUDA build", torch.version.cuda or "none"
-    with warnings.catch_warnings(record=True) as caught:  # for example about an outdated driver
-        warnings.simplefilter("always")
-        has_gpu = torch.cuda.is_available()
-    if has_gpu:
-        gpu = torch.cuda.get_device_properties(0)
-        count = torch.cuda.device_count()
-        others = f" (the first of {count})" if count > 1 else ""
-        yield "GPU", f"{gpu.name}, {gpu.total_memory / 2**30:.1f} GiB{others}"
-    elif not torch.version.cuda:
-        yield "GPU", "none: torch was built without CUDA; see pytorch.org"
-    else:
-        yield "GPU", f"none: {caught[0].message if caught else _explain_missing_gpu()}"
-    return has_gpu
-
-
-def _explain_missing_gpu() -> str:
-    try:
-        ctypes.CDLL("libcuda.so.1")
-    except OSError:
-        return "no NVIDIA driver is installed, or a container hides it"
-    if (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
-        return f'CUDA_VISIBLE_DEVICES="{visible}" selects none'
-    return "the NVIDIA driver finds none; see nvidia-smi"
+    if problem := find_gpu_problem():
+        yield "GPU", f"none: {problem.cause}; {problem.fix}"
+        return False
+    gpu = torch.cuda.get_device_properties(0)
+    count = torch.cuda.device_count()
+    others = f" (the first of {count})" if count > 1 else ""
+    yield "GPU", f"{gpu.name}, {gpu.total_memory / 2**30:.1f} GiB{others}"
+    return True
 
 
 def _train_one_step(device: Device) -> tuple[tuple[float, float], Vector]:

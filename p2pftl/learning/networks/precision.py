@@ -7,10 +7,9 @@ from dataclasses import replace
 
 import torch
 
-from p2pftl.core import codes
-from p2pftl.core.errors import ScenarioError
 from p2pftl.core.utils.library_versions import list_cpu_features
-from p2pftl.learning.config import ComputeSettings, Device, DeviceChoice, Precision
+from p2pftl.learning.config import ComputeSettings, Precision
+from p2pftl.learning.networks.device import choose_device, resolve_device_name
 
 _DENSE_BACKBONES = (
     "compact",
@@ -35,7 +34,7 @@ def resolve_compute(compute: ComputeSettings, backbone: str) -> ComputeSettings:
     All processes of one run must use the same result.
 
     Raises:
-        ScenarioError: E138 if a GPU is asked for and torch finds none
+        ScenarioError: E138 if a GPU is asked for and cannot be used
     """
     return replace(
         compute, device=choose_device(compute.device), precision=choose_precision(compute, backbone)
@@ -67,32 +66,3 @@ def detect_bf16_instructions() -> str:
     if {"amx_tile", "amx_bf16"} <= features:
         return "amx"
     return "avx512_bf16" if "avx512_bf16" in features else ""
-
-
-def resolve_device_name(choice: DeviceChoice) -> Device:
-    """Resolve `auto` for this machine, without checking that a requested GPU exists.
-
-    The machine that plans a cluster run may have no GPU of its own.
-    """
-    if choice != "auto":
-        return choice
-    return "cuda" if torch.cuda.is_available() else "cpu"
-
-
-def choose_device(choice: DeviceChoice, setting: str = "compute.device") -> Device:
-    """Return the device to compute on. `auto` becomes the GPU if there is one.
-
-    Args:
-        setting: name of the setting that holds `choice`, for the error message
-
-    Raises:
-        ScenarioError: E138 if a GPU is asked for and torch finds none
-    """
-    if choice == "cuda" and not torch.cuda.is_available():
-        raise ScenarioError(
-            codes.NO_GPU,
-            "there is no GPU that torch can use",
-            where=f"{setting} = cuda",
-            fix="use auto or cpu",
-        )
-    return resolve_device_name(choice)

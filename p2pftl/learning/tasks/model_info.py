@@ -45,6 +45,7 @@ class NetworkInfo:
         normalisation: `mean` and `std` of the network's input per channel, if it has any
         has_constants: whether it has frozen parameters or constant buffers
         compute_device: the device that `compute` selects on this machine
+        device_note: why this machine's GPU is not used, or ""
     """
 
     layout: ParameterLayout
@@ -52,6 +53,7 @@ class NetworkInfo:
     normalisation: Mapping[str, list[float]]
     has_constants: bool
     compute_device: str
+    device_note: str
 
 
 def inspect_network(
@@ -73,7 +75,8 @@ def inspect_network(
             E118 or E126 if the optimizer cannot be used
     """
     from p2pftl.learning.networks.build import describe_normalisation
-    from p2pftl.learning.networks.precision import choose_precision, resolve_device_name
+    from p2pftl.learning.networks.device import explain_cpu_fallback, resolve_device_name
+    from p2pftl.learning.networks.precision import choose_precision
     from p2pftl.learning.torch_optimizers import check_optimizer
 
     check_optimizer(training_config)
@@ -103,9 +106,9 @@ def inspect_network(
     normalisation = {} if network is None else describe_normalisation(network)
     has_constants = network is not None and bool(network.list_constants())
     layout = extend_layout(layout, data.model, knowledge)
-    return NetworkInfo(
-        layout, compute, normalisation, has_constants, resolve_device_name(compute.device)
-    )
+    device = resolve_device_name(compute.device)
+    note = explain_cpu_fallback(compute.device)
+    return NetworkInfo(layout, compute, normalisation, has_constants, device, note)
 
 
 def _check_training_step(data: DataShape) -> None:

@@ -201,6 +201,16 @@ def _describe_lost_twins(run: Evidence) -> str:
     return names and f"{names} did not come back: the scores are those of the twins that remain"
 
 
+def _describe_twins_without_gpu(run: Evidence) -> str:
+    names = [row.name for row in run.state.honest_twin_statuses if row.compute_device == "cpu"]
+    if not names or run.facts.model.get("device") != "cuda":
+        return ""
+    return (
+        f"{format_count(len(names), 'twin')}, such as {names[0]}, had no usable GPU and computed on"
+        " the CPU; `p2pftl doctor` on that machine shows why"
+    )
+
+
 def _describe_unfinished_twins(run: Evidence) -> str:
     rows = run.state.honest_twin_statuses
     early = sum(row.round < run.state.rounds for row in rows)
@@ -429,6 +439,7 @@ CHECKS: list[Check] = [
         lambda run: run.facts.predicted.get("notes", ()) if run.facts.predicted else (),
     ),
     # Training
+    Rule(codes.SETTING_NOTE, Level.NOTE, _describe_twins_without_gpu),
     Rule(codes.MODEL_NOTE, Level.NOTE, lambda run: run.facts.model.get("notes", ())),
     Rule(
         codes.NOT_CONVERGED,

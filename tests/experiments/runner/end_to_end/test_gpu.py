@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +14,11 @@ from typer.testing import CliRunner
 
 import p2pftl
 from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import ComputeSettings
+from p2pftl.learning.networks.device import choose_device, explain_cpu_fallback
 from p2pftl.learning.networks.precision import choose_precision
+from p2pftl.scenario.participant_factory import ParticipantFactory
 from p2pftl.simulation.worker import convert_error
 from tests.support.cli.app import app
 from tests.support.experiments.task_cases import (
@@ -28,7 +32,7 @@ from tests.support.experiments.task_cases import (
 from tests.support.hub import save_timm_model
 from tests.support.learning.shapes import stripes
 from tests.support.runs import CliResult, keep_fast, run_locally, write_scenario
-from tests.support.stand_in_gpu import use_gpu, use_stand_in_gpu
+from tests.support.stand_in_gpu import NO_DRIVER, OLD_CARD, OLD_DRIVER, use_gpu, use_stand_in_gpu
 
 NETWORK = """
 from torch import nn
@@ -150,3 +154,63 @@ def test_gpu_out_of_memory_gives_actionable_error(
     assert result.code == 2
     assert codes.GPU_OUT_OF_MEMORY in result.err
     assert convert_error("ct-01", torch.OutOfMemoryError()).code == codes.GPU_OUT_OF_MEMORY
+
+
+@pytest.mark.parametrize(
+    ("fault", "advice"),
+    [
+        (OLD_DRIVER, "driver supports CUDA 12.4.*torch for CUDA 12 "),
+        (OLD_CARD, "capability is 7.0.*torch for CUDA 12.6"),
+        ("CUDA error: out of memory", "no free memory"),
+        ("CUDA error: device is busy or unavailable\nSearch for", "busy or unavailable"),
+    ],
+)
+def test_gpu_that_runs_no_kernel_gives_cpu_for_auto_and_error_for_cuda(
+    monkeypatch: pytest.MonkeyPatch, fault: str, advice: str
+) -> None:
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    with use_stand_in_gpu(fault):
+        assert choose_device("auto") == "cpu"
+        assert re.search(advice, explain_cpu_fallback("auto"))
+        assert explain_cpu_fallback("cpu") == ""
+        with pytest.raises(ScenarioError, match=f"{codes.NO_GPU}.*{advice}"):
+            choose_device("cuda")
+
+
+@pytest.mark.slow
+def test_run_and_predict_with_unusable_gpu_say_why_they_use_the_cpu(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    file = write_scenario(folder, BASE)
+    with use_stand_in_gpu(NO_DRIVER), monkeypatch.context() as patch:
+        patch.setattr(torch.cuda, "device_count", lambda: 0)
+        patch.setenv("CUDA_VISIBLE_DEVICES", "")
+        without_card = run_locally(file, out=folder / "without")
+    model = without_card.folder / "models" / "ct-01.safetensors"
+    command = ["predict", str(model), str(write_new_image(folder, BASE["data"]))]
+    with use_stand_in_gpu(OLD_DRIVER):
+        ran = run_locally(file, out=folder / "old")
+        predicted = CliRunner().invoke(app, [*command, "--out", str(folder / "table.csv")])
+    assert "driver" not in without_card.out
+    assert ran.digest == without_card.digest
+    assert ran.out.index("driver supports") < ran.out.index("round 1")
+    assert predicted.exit_code == 0
+    assert "driver supports" in predicted.output
+
+
+@pytest.mark.slow
+def test_run_names_twins_whose_process_has_no_usable_gpu(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    describe = ParticipantFactory.describe_twin
+
+    def describe_second_twin_on_cpu(self: Any, name: str, cohorts: Any) -> dict[str, Any]:
+        device = "cpu" if name == "ct-02" else "cuda"
+        return describe(self, name, cohorts) | {"compute_device": device}
+
+    monkeypatch.setattr(ParticipantFactory, "describe_twin", describe_second_twin_on_cpu)
+    with use_stand_in_gpu():
+        findings = run_on("cuda", folder, {}).summary["findings"]
+    (text,) = [one["text"] for one in findings if one["code"] == codes.SETTING_NOTE]
+    assert "ct-02" in text
