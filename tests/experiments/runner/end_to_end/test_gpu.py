@@ -26,6 +26,7 @@ from tests.support.experiments.task_cases import (
     BASE,
     CASES,
     OWN,
+    SGD,
     predict,
     write_new_image,
 )
@@ -43,6 +44,12 @@ def build(classes=2):
         nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Dropout(0.2), nn.Linear(4, classes),
     )
 """
+AUGMENTATION = """
+import torch
+
+def jitter(images, labels, generator):
+    return images + 0.05 * torch.randn_like(images), labels
+"""
 
 
 @pytest.fixture
@@ -53,6 +60,7 @@ def folder(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatc
         images = stripes(40, 2, size=32, seed=seed)
         np.savez(tmp_path / f"{name}.npz", train_images=images.pixels, train_labels=images.labels)
     (tmp_path / "network.py").write_text(NETWORK)
+    (tmp_path / "own.py").write_text(AUGMENTATION)
     return tmp_path
 
 
@@ -214,3 +222,15 @@ def test_run_names_twins_whose_process_has_no_usable_gpu(
         findings = run_on("cuda", folder, {}).summary["findings"]
     (text,) = [one["text"] for one in findings if one["code"] == codes.SETTING_NOTE]
     assert "ct-02" in text
+
+
+@pytest.mark.slow
+def test_gpu_run_with_augmentation_from_torch_generator_depends_only_on_seed(folder: Path) -> None:
+    changes = {"training": SGD | {"augment": "own:jitter"}, "compute": {"device": "cuda"}}
+    file = write_scenario(folder, BASE, **changes)
+    digests = set()
+    for number in range(2):
+        with use_gpu(), torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(number)
+            digests.add(run_locally(file, out=folder / str(number)).digest)
+    assert len(digests) == 1
