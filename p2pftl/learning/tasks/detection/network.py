@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
@@ -288,7 +289,11 @@ def _build_box_head(inputs: int, hidden: int) -> nn.Module:
 
 def _run_stage(stage: Any, features: Tensor, boxes: list[Tensor]) -> tuple[Tensor, Tensor]:
     """Return logits [n, classes] and box deltas [n, 4 x classes] of the regions of all images."""
-    logits, deltas = stage.box_predictor(stage.box_head(stage.box_roi_pool(features, boxes)))
+    # On a GPU, torchvision compiles its deterministic RoIAlign, which needs Triton and a C
+    # compiler. Compiling saves memory, but little with one sample for each of 16 bins.
+    with torch.compiler.set_stance("force_eager") if features.is_cuda else nullcontext():
+        pooled = stage.box_roi_pool(features, boxes)
+    logits, deltas = stage.box_predictor(stage.box_head(pooled))
     return logits, deltas
 
 

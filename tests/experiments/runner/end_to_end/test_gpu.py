@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import re
+from importlib import import_module
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -234,3 +237,19 @@ def test_gpu_run_with_augmentation_from_torch_generator_depends_only_on_seed(fol
             torch.default_generator.manual_seed(number)
             digests.add(run_locally(file, out=folder / str(number)).digest)
     assert len(digests) == 1
+
+
+@pytest.mark.slow
+def test_detector_on_gpu_compiles_nothing(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    module = import_module("torchvision.ops.roi_align")
+
+    def refuse_graph(*_: object) -> None:
+        raise AssertionError("a graph was compiled")
+
+    # torchvision compiles only where it finds Triton, and keeps the result in this name.
+    monkeypatch.setattr(module, "is_compile_supported", lambda _: True)
+    compiled = torch.compile(inspect.unwrap(module._roi_align), backend=refuse_graph)
+    monkeypatch.setattr(module, "_roi_align", counted := Mock(side_effect=compiled))
+    with use_gpu():
+        run_on("cuda", folder, CASES["detection"] | {"rounds": 1})
+    assert counted.called
