@@ -35,6 +35,7 @@ PATCH = (32, 32, 32)
 BATCH = 2
 LR = 0.01
 SEED = 1
+CPU = torch.device("cpu")
 
 
 def make_volumes(count: int, generator: np.random.Generator) -> VolumeCohort:
@@ -87,7 +88,7 @@ def build_loop(volumes: VolumeCohort, steps: int) -> Callable[[int], None]:
         generator = np.random.default_rng(round)
         for _ in range(steps):
             rows = generator.choice(len(volumes), BATCH, replace=False)
-            batch = sample_patches(volumes, rows, PATCH, 1, 0.75, False, generator)
+            batch = sample_patches(volumes, rows, PATCH, 1, 0.75, False, generator).finish(CPU)
             optimizer.zero_grad()
             compute_partial_label_loss(network(batch.inputs), batch.targets).backward()  # type: ignore[no-untyped-call]
             optimizer.step()

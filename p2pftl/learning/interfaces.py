@@ -10,6 +10,7 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.core.params import ParameterLayout, Vector
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor
 
     from p2pftl.learning.transfer import Phase
@@ -208,6 +209,18 @@ class Batch:
     inputs: Tensor
     targets: Any
     depth: int = 0
+
+    def finish(self, device: torch.device) -> Batch:
+        """Return this batch, which needs no more work (see `PendingBatch`)."""
+        return self
+
+
+class PendingBatch(Protocol):
+    """A batch that the CPU has read, and whose remaining work suits the network's device."""
+
+    def finish(self, device: torch.device) -> Batch:
+        """Do the remaining work on `device`. The tensors may be there or on the CPU."""
+        ...
 
 
 class DistillationLoss(Protocol):

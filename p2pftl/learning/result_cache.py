@@ -113,7 +113,18 @@ class ResultCache:
 
 
 @dataclass(frozen=True)
-class FinalPredictor:
+class Predictor:
+    """An inference function that tells its device. Its outputs are on the device of its inputs."""
+
+    predict: Callable[[Tensor], Tensor]
+    device: str
+
+    def __call__(self, inputs: Tensor) -> Tensor:
+        return self.predict(inputs)
+
+
+@dataclass(frozen=True)
+class FinalPredictor(Predictor):
     """The inference function of a final model, with a cache for its prediction of each case.
 
     The scores, the picture and the interval at a twin's own site all need these predictions.
@@ -122,12 +133,8 @@ class FinalPredictor:
         model: hash of the parameters
     """
 
-    predict: Callable[[Tensor], Tensor]
     model: bytes
     results: ResultCache
-
-    def __call__(self, inputs: Tensor) -> Tensor:
-        return self.predict(inputs)
 
 
 def hash_model(vector: Vector) -> bytes:

@@ -85,6 +85,7 @@ from p2pftl.learning.model_card import (
     get_window,
     is_read_in_colour,
 )
+from p2pftl.learning.result_cache import Predictor
 from p2pftl.learning.tasks.interfaces import TaskPolicy
 from p2pftl.learning.tasks.out_of_distribution import (
     MIN_PATIENTS,
@@ -707,7 +708,8 @@ def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterat
         grid = choose_grid(geometry, box, spacing)
         voxels = resample_image(hu, geometry, grid)
         cohort = VolumeCohort([voxels], [], np.ones((1, 0), np.bool_), spacing, window, names)
-        (prediction,) = model.task.predict(model.forward, cohort, model.card)["mask"]
+        network = Predictor(model.forward, model.device)
+        (prediction,) = model.task.predict(network, cohort, model.card)["mask"]
         flag = None
         if model.card.get("familiar"):
             (flag,) = _flag_unfamiliar(model, compute_histogram(voxels, window)[None], 1)

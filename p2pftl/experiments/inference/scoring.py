@@ -15,6 +15,7 @@ from p2pftl.core.intervals import Floats, Integers
 from p2pftl.data.bags import encode_keys_as_integers
 from p2pftl.data.cohort import Sample, attach_bags
 from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.learning.result_cache import Predictor
 from p2pftl.learning.thresholds import find_positive_class
 from p2pftl.reporting.results import chance
 from p2pftl.reporting.results.chance import ChanceTestResult
@@ -95,6 +96,11 @@ def run_network(model: TrainedModel, inputs: Tensor) -> Tensor:
     return outputs
 
 
+def make_predictor(model: TrainedModel) -> Predictor:
+    """Return `run_network` as the network that a task takes."""
+    return Predictor(partial(run_network, model), model.device)
+
+
 def cache_network(model: TrainedModel) -> Callable[[Tensor], Tensor]:
     """Return a version of `run_network` that remembers the output for each image.
 
@@ -122,7 +128,7 @@ def cache_network(model: TrainedModel) -> Callable[[Tensor], Tensor]:
 def _score_classifier(model: TrainedModel, cohort: Any, patients: Integers) -> ModelScore:
     from p2pftl.learning.tasks.image_network import compute_case_predictions
 
-    network = partial(run_network, model)
+    network = make_predictor(model)
     logits = compute_case_predictions(network, cohort).double().numpy()
     rows = cohort.case_rows
     table = tabulate_model(model, logits, cohort.labels[rows], patients[rows])
@@ -141,7 +147,7 @@ def _score_classifier(model: TrainedModel, cohort: Any, patients: Integers) -> M
 def _score_task(model: TrainedModel, cohort: Any, patients: Integers) -> ModelScore:
     task = restore_task(model)
     # For tasks with answers, the test against chance needs the same outputs a second time.
-    network = cache_network(model) if task.answer_kind else partial(run_network, model)
+    network = cache_network(model) if task.answer_kind else make_predictor(model)
     scores = task.score(network, cohort)
     value = scores.get(task.metrics.leading.key)
     if "dice_by_patient" in scores:

@@ -69,9 +69,9 @@ class TrainedModel:
     device: Device = "cpu"
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """Run the network on `device` for a batch of inputs, and return the outputs on the CPU."""
+        """Run the network on `device` for a batch, and return the outputs on the batch's device."""
         outputs: Tensor = self._device_network(inputs.to(self.device))
-        return outputs.cpu()
+        return outputs.to(inputs.device)
 
     @cached_property
     def _device_network(self) -> nn.Module:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,8 +15,8 @@ from p2pftl.experiments.inference.prediction import BATCH, predict_cohort, prepa
 from p2pftl.experiments.inference.scoring import (
     NonFiniteOutputError,
     cache_network,
+    make_predictor,
     restore_task,
-    run_network,
 )
 from p2pftl.experiments.inference.series import OUTPUTS, UNFAMILIAR
 from p2pftl.experiments.validation.labelled_data import LabelledData
@@ -53,7 +52,7 @@ def detect_boxes(data: LabelledData) -> tuple[Detections, BoxCohort]:
     boxes = []
     findings = []
     for cohort in _read_batches(data, BATCH):
-        boxes += task.predict(partial(run_network, data.model), cohort, data.model.card)["boxes"]
+        boxes += task.predict(make_predictor(data.model), cohort, data.model.card)["boxes"]
         findings.append(cohort.without_pixels())
     return boxes, concatenate_box_annotations(findings)
 
@@ -69,7 +68,7 @@ def make_scorer(data: LabelledData, task: NetworkTask) -> tuple[Scorer, int | No
     if data.model.pooling:
         results, unfamiliar = compute_outputs(data)
     else:
-        network = partial(run_network, data.model)
+        network = make_predictor(data.model)
         results = np.concatenate(
             [task.measure_cases(network, one) for one in _read_batches(data, 1)]
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -68,11 +69,8 @@ class BagObjective(NetworkObjective):
         outputs = join_batches(iterate_outputs(self._layers, self.cohort, parts), len(self.cohort))
         return outputs.double().numpy()[np.concatenate(bags).argsort()]
 
-    def make_batch(self, rows: RowIndices, step: int) -> Batch:
-        """Build a training batch from the top-scoring slices of each sampled series or study.
-
-        An extra target column marks the slices to pool together.
-        """
+    def _choose_key_slices(self, rows: RowIndices) -> RowIndices:
+        """Return the row, the pooling group and the label column of each slice, [3, B]."""
         # For each row, take evenly spaced key slices of its bag until the batch is full.
         chosen: list[tuple[int, int, int]] = []
         for group, row in enumerate(rows):
@@ -81,7 +79,17 @@ class BagObjective(NetworkObjective):
             count = min(len(keys), SLICES_PER_BAG, len(rows) - len(chosen))
             places = first + np.arange(count) * len(keys) // max(count, 1)
             chosen += [(key, group, column) for key in keys[places % len(keys)]]
-        key_rows, groups, columns = np.array(chosen).T
+        return np.array(chosen).T
+
+    def prefetch(self, reader: Executor, rows: RowIndices, step: int) -> None:
+        super().prefetch(reader, self._choose_key_slices(rows)[0], step)
+
+    def make_batch(self, rows: RowIndices, step: int) -> Batch:
+        """Build a training batch from the top-scoring slices of each sampled series or study.
+
+        An extra target column marks the slices to pool together.
+        """
+        key_rows, groups, columns = self._choose_key_slices(rows)
         batch = super().make_batch(key_rows, step)
         if not isinstance(batch.targets, Tensor) or len(batch.targets) != len(rows):
             problem = "with bag labels, the augmentation must return one target for each image"

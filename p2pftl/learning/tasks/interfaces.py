@@ -31,7 +31,7 @@ from p2pftl.learning.transfer import Full, Transfer
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from p2pftl.learning.interfaces import Task
+    from p2pftl.learning.interfaces import PendingBatch, Task
     from p2pftl.learning.model_card import ModelCard
     from p2pftl.learning.networks.flat_module import FlatModule
 
@@ -405,6 +405,16 @@ class NetworkPolicy(Protocol):
 
         images = augment_images(cohort.images(rows), training_config, generator)
         return Batch(torch.from_numpy(images), self.get_targets(cohort, rows))
+
+    def read_batch(
+        self,
+        cohort: Any,
+        rows: RowIndices,
+        training_config: TrainingConfig,
+        generator: np.random.Generator,
+    ) -> PendingBatch:
+        """Do the part of `make_batch` that needs the CPU. Only built-in tasks are asked for it."""
+        return self.make_batch(cohort, rows, training_config, generator)
 
     def get_targets(self, cohort: Any, rows: RowIndices) -> Tensor:
         """Return the target values of the images at `rows` if present, else their classes."""

@@ -48,7 +48,7 @@ from p2pftl.learning.interfaces import (
 from p2pftl.learning.networks.build import NetworkBuilder
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
-from p2pftl.learning.result_cache import FinalPredictor, ResultCache, hash_model
+from p2pftl.learning.result_cache import FinalPredictor, Predictor, ResultCache, hash_model
 from p2pftl.learning.standardisation import MEAN, MIN_SHARE, SHARE, VARIANCE, find_standardised_head
 from p2pftl.learning.tasks.bag_objective import BagObjective
 from p2pftl.learning.tasks.interfaces import (
@@ -348,11 +348,12 @@ class NetworkLearner(Learner):
             outputs: Tensor = self.model.forward_from(
                 layers.get_or_compute_features(inputs), layers.depth
             )
-            return outputs.cpu()
+            return outputs.to(inputs.device)
 
+        device = self.model.device.type
         if self.results is not None and round >= self.last_round:
-            return FinalPredictor(predict, hash_model(vector), self.results)
-        return predict
+            return FinalPredictor(predict, device, hash_model(vector), self.results)
+        return Predictor(predict, device)
 
     def embed_images(self, vector: Vector, cohort: Cohort, round: int) -> npt.NDArray[np.float64]:
         """Return the embeddings [N, width]; outputs of layers frozen in `round` may be cached."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
+from concurrent.futures import Executor, Future
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any
 
@@ -17,13 +18,15 @@ from p2pftl.data.datasets.cohort import DatasetCohort
 from p2pftl.learning.augmentation import ShiftsAndFlips, call_augmentation, rescan_at_random
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.feature_cache import AugmentedView, CachedFeatures
-from p2pftl.learning.interfaces import Batch
+from p2pftl.learning.interfaces import Batch, PendingBatch
 from p2pftl.learning.metrics import compute_log_priors
 from p2pftl.learning.networks.covariates import attach_covariates
 from p2pftl.learning.networks.deep_supervision import compute_mean_loss
 from p2pftl.learning.tasks.interfaces import NetworkPolicy
 from p2pftl.learning.training_loop import Objective, RowIndices, TrainingKey
 from p2pftl.learning.transfer import Phase
+
+CPU = torch.device("cpu")
 
 
 @dataclass
@@ -51,6 +54,10 @@ class NetworkObjective(Objective):
         self._layers = self.features.wrap_frozen_layers(0)
         self._view: AugmentedView | None = None
         self._rescanned: AugmentedView | None = None
+        self._prefetched: dict[Hashable, Future[PendingBatch]] = {}
+        self._is_built_in = not isinstance(self.cohort, DatasetCohort) and all(
+            type(part).__module__.startswith("p2pftl.") for part in (self.policy, self.cohort)
+        )
 
     def __len__(self) -> int:
         return len(self.cohort)
@@ -81,40 +88,66 @@ class NetworkObjective(Objective):
             self._rescanned = self.features.rescan_view(self._view)
             self._layers.prefetch(self._rescanned)
 
-    def make_batch(self, rows: RowIndices, step: int) -> Batch:
-        layers = self._layers
-        (seed, twin, round) = self.key
-        if self._view is not None:
-            inputs = layers.read_features(self._view, rows)
-            if self._rescanned and (chosen := self._choose_rescans(len(rows), step)):
-                inputs[chosen] = layers.read_features(self._rescanned, rows[chosen])
-            targets = self.policy.get_targets(self.cohort, rows)
-        else:
-            generator = make_generator(seed, "augment", twin, round, step)
-            batch = self._read_batch(rows, generator)
-            inputs = batch.inputs
-            targets = batch.targets
-            if chosen := self._choose_rescans(len(inputs), step):
-                scanners = [generator.bytes(8) for _ in chosen]
-                inputs = inputs.clone()  # a task's targets may be the same tensor
-                inputs[chosen] = torch.from_numpy(
-                    rescan_at_random(inputs[chosen].numpy(), scanners)
-                )
-            if (augment := self.training_config.augment) is not None:
-                inputs, targets = call_augmentation(augment, inputs, targets, self.key, step)
-            if self.network.covariates:
-                inputs = attach_covariates(inputs, self.cohort.covariates[rows])
-            inputs = (
-                layers.compute_features(inputs)
-                if self._augments or self.training_config.rescan
-                else layers.get_or_compute_features(inputs)
-            )
-        return Batch(inputs, move_tensors(targets, self.network.device), layers.depth)
+    def prefetch(self, reader: Executor, rows: RowIndices, step: int) -> None:
+        # Cached features need the network. A user's code may draw from global generators, whose
+        # numbers would then depend on the timing of the threads.
+        if self._is_built_in and (self._view is None or not self._layers.depth):
+            read = self._read_random_batch if self._view is None else self._read_view
+            self._prefetched = {self._name_batch(rows, step): reader.submit(read, rows, step)}
 
-    def _read_batch(self, rows: RowIndices, generator: np.random.Generator) -> Batch:
+    def make_batch(self, rows: RowIndices, step: int) -> Batch:
+        read = self._read_random_batch if self._view is None else self._read_view
+        future = self._prefetched.pop(self._name_batch(rows, step), None)
+        batch = (future.result() if future else read(rows, step)).finish(self.network.device)
+        if self._view is None:
+            batch = self._compute_inputs(batch, rows, step)
+        targets = move_tensors(batch.targets, self.network.device)
+        return Batch(batch.inputs, targets, self._layers.depth)
+
+    def _name_batch(self, rows: RowIndices, step: int) -> Hashable:
+        """Return all that a batch depends on. A new epoch may change its rows or its view."""
+        return rows.tobytes(), step, None if self._view is None else self._view.name
+
+    def _read_view(self, rows: RowIndices, step: int) -> PendingBatch:
+        """Return the features of images that have fixed augmentations or none."""
+        assert self._view is not None
+        inputs = self._layers.read_features(self._view, rows)
+        if self._rescanned and (chosen := self._choose_rescans(len(rows), step)):
+            inputs[chosen] = self._layers.read_features(self._rescanned, rows[chosen])
+        return Batch(inputs, self.policy.get_targets(self.cohort, rows))
+
+    def _read_random_batch(self, rows: RowIndices, step: int) -> PendingBatch:
+        """Return the task's batch with the built-in augmentations of this step."""
+        (seed, twin, round) = self.key
+        generator = make_generator(seed, "augment", twin, round, step)
+        pending: PendingBatch
         if self._draws_items:
-            return Batch(*self.cohort.draw_batch(rows, int(generator.integers(2**62))))
-        return self.policy.make_batch(self.cohort, rows, self.training_config, generator)
+            pending = Batch(*self.cohort.draw_batch(rows, int(generator.integers(2**62))))
+        else:
+            read = self.policy.read_batch if self._is_built_in else self.policy.make_batch
+            pending = read(self.cohort, rows, self.training_config, generator)
+        if not self.training_config.rescan:
+            return pending
+        batch = pending.finish(CPU)
+        inputs = batch.inputs.clone()  # a task's targets may be the same tensor
+        if chosen := self._choose_rescans(len(inputs), step):
+            scanners = [generator.bytes(8) for _ in chosen]
+            inputs[chosen] = torch.from_numpy(rescan_at_random(inputs[chosen].numpy(), scanners))
+        return Batch(inputs, batch.targets)
+
+    def _compute_inputs(self, batch: Batch, rows: RowIndices, step: int) -> Batch:
+        """Apply the user's augmentation, which gets tensors on the CPU, and the frozen layers."""
+        inputs = batch.inputs
+        targets = batch.targets
+        if (augment := self.training_config.augment) is not None:
+            if inputs.is_cuda:
+                inputs, targets = move_tensors((inputs, targets), CPU)
+            inputs, targets = call_augmentation(augment, inputs, targets, self.key, step)
+        if self.network.covariates:
+            inputs = attach_covariates(inputs, self.cohort.covariates[rows])
+        if self._augments or self.training_config.rescan:
+            return Batch(self._layers.compute_features(inputs), targets)
+        return Batch(self._layers.get_or_compute_features(inputs), targets)
 
     def _choose_rescans(self, count: int, step: int) -> list[int]:
         """Choose the positions in a batch of `count` images that show a rescan instead."""

@@ -73,6 +73,11 @@ CASES: dict[str, dict[str, Any]] = {
     "segmentation": SEGMENTATION | {"training": ADAM},
     "segmentation-3d": SEGMENTATION
     | {"task": {"use": "segmentation", "dimensions": 3, "patch": [8, 32, 32]}},
+    "segmentation-rotated": SEGMENTATION
+    | {
+        "task": SEGMENTATION["task"] | {"rotation": 30, "zoom": 1.2, "context": 1},
+        "training": SGD | {"flip": True},
+    },
     "segmentation-mutual": SEGMENTATION | {"knowledge": "mutual"},
     "segmentation-dp-sgd": SEGMENTATION | PRIVATE,
     "detection": {

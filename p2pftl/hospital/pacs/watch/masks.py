@@ -75,13 +75,13 @@ def _score(
     source: Any, twin: str, series: LabelledSeries, file: Path, device: DeviceChoice
 ) -> dict[str, float]:
     """Return the mean Dice of a model and of a trivial mask, or {} if nothing is drawn."""
-    from p2pftl.experiments.inference.scoring import restore_task, run_network
+    from p2pftl.experiments.inference.scoring import make_predictor, restore_task
 
     model = load_stored_model(file, device)
     # The twin lists its series through a temporary table too, so use another one.
     with redact_exception_messages("scoring"), tempfile.TemporaryDirectory(dir=source.path) as own:
         source = replace(source, manifest=str(Path(own, "series.csv")))
         cohort = source.read(list_series(source, twin, [series], seed=0).samples)
-        scores = restore_task(model).score(partial(run_network, model), cohort)
+        scores = restore_task(model).score(make_predictor(model), cohort)
         means = average_dice(*tabulate_dice(scores["dice_by_patient"], cohort))
     return dict(zip(("dice", "trivial"), means[0], strict=True)) if means else {}

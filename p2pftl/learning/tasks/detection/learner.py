@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import UserDict, deque
 from collections.abc import Mapping
+from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakValueDictionary
@@ -67,14 +68,20 @@ class BalancedScanObjective(DetectionObjective):
                 probability = (1 - len(boxed) / len(empty)) / 2
                 self._replacements |= dict.fromkeys(empty, (probability, boxed))
 
+    def prefetch(self, reader: Executor, rows: RowIndices, step: int) -> None:
+        super().prefetch(reader, self._replace_empty_slices(rows, step), step)
+
     def make_batch(self, rows: RowIndices, step: int) -> Batch:
+        return super().make_batch(self._replace_empty_slices(rows, step), step)
+
+    def _replace_empty_slices(self, rows: RowIndices, step: int) -> RowIndices:
         seed, twin, round = self.key
         generator = make_generator(seed, "balance", twin, round, step)
         drawn = []
         for row in rows.tolist():
             probability, boxed = self._replacements.get(row, (0.0, []))
             drawn.append(generator.choice(boxed) if generator.random() < probability else row)
-        return super().make_batch(np.array(drawn), step)
+        return np.array(drawn)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import product
 from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
 import torch
-from scipy.ndimage import affine_transform
 from torch import Tensor
+from torch.nn.functional import affine_grid, grid_sample
 
-from p2pftl.core.intervals import Floats
+from p2pftl.core.intervals import Floats, Integers
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.tasks.interfaces import Batch, RowIndices
 
@@ -33,6 +35,38 @@ class PatchTargets:
     contoured: Tensor
 
 
+@dataclass(frozen=True)
+class RawPatches:
+    """The stored voxels around each patch of a batch, to be resampled on the network's device.
+
+    Attributes:
+        images: CT numbers, [B, 1 + 2 context, ..., h, w] int16
+        masks: [B, ..., h, w] uint8
+        transforms: [B, 2, 3], from a patch's pixel (y, x, 1) to its position in `images`; None if
+            `images` are the patches themselves
+        plane: height and width of a patch
+        ct_window: centre and width in HU
+    """
+
+    images: Tensor
+    masks: Tensor
+    transforms: Floats | None
+    plane: tuple[int, ...]
+    contoured: Tensor
+    ct_window: tuple[float, float]
+
+    def finish(self, device: torch.device) -> Batch:
+        """Rotate and zoom the patches, and scale their values, on `device`."""
+        images = self.images.to(device)
+        masks = self.masks.to(device)
+        if self.transforms is not None:
+            grid = _make_grid(self.transforms, self.plane, images.shape[-2:], device)
+            images = _resample(images, grid, "bilinear")
+            masks = _resample(masks, grid, "nearest")
+        targets = PatchTargets(masks.long(), self.contoured)
+        return Batch(scale_to_window(images, self.ct_window), targets)
+
+
 def sample_patches(
     cohort: VolumeCohort,
     rows: RowIndices,
@@ -44,8 +78,8 @@ def sample_patches(
     context: int = 0,
     rotation: float = 0.0,
     zoom: float = 1.0,
-) -> Batch:
-    """Return `count` random patches of each volume in `rows`.
+) -> RawPatches:
+    """Draw `count` random patches of each volume in `rows`, and copy the voxels that they need.
 
     Args:
         window: sides of a patch; two for slices, three for volumes
@@ -56,55 +90,64 @@ def sample_patches(
     """
     box = (1,) * (3 - len(window)) + window
     aspect = cohort.spacing_mm[2] / cohort.spacing_mm[1]
-    images = []
-    masks = []
-    for row in rows:
-        volume = cohort.volumes[row]
-        mask = cohort.masks[row]
-        for _ in range(count):
-            corner = _draw_corner(cohort, row, box, focus, generator)
-            if rotation or zoom > 1:
-                matrix = _draw_transform(rotation, zoom, aspect, generator)
-                image = _extract_transformed(volume, corner, box, matrix, order=1, context=context)
-                image = image.reshape(-1, *window)
-                target = _extract_transformed(mask, corner, box, matrix, order=0)
-            else:
-                image = extract_input_patch(volume, corner, window, context)
-                target = extract_subvolume(mask, corner, box)
-            if flip and generator.random() < 0.5:
-                image = image[..., ::-1]
-                target = target[..., ::-1]
-            images.append(image)
-            masks.append(target.reshape(window))
-    contoured = np.repeat(cohort.contoured[rows], count, 0)
-    return Batch(
-        scale_to_window(np.stack(images), cohort.window),
-        PatchTargets(
-            torch.from_numpy(np.stack(masks).astype(np.int64)), torch.from_numpy(contoured)
-        ),
+    sources: list[int] = np.repeat(rows, count).tolist()
+    corners = np.zeros((len(sources), 3), np.int64)
+    transforms = np.zeros((len(sources), 2, 3)) if rotation or zoom > 1 else None
+    sizes = np.array([cohort.volumes[row].shape[1:] for row in sources])
+    mirrored = []
+    for number, row in enumerate(sources):
+        corners[number] = _draw_corner(cohort, row, box, focus, generator)
+        if transforms is not None:
+            matrix = _draw_transform(rotation, zoom, aspect, generator)
+            centre = (np.minimum(box[1:], sizes[number]) - 1) / 2
+            transforms[number] = np.c_[matrix, corners[number, 1:] + centre - matrix @ centre]
+        if flip and generator.random() < 0.5:
+            mirrored.append(number)
+    region = window
+    if transforms is not None:
+        corners[:, 1:], plane = _find_regions(transforms, box[1:], sizes)
+        transforms[..., 2] -= corners[:, 1:]
+        region = window[:-2] + plane
+    places = list(zip(sources, map(tuple, corners.tolist()), strict=True))
+    images = [extract_input_patch(cohort.volumes[row], at, region, context) for row, at in places]
+    masks = [extract_input_patch(cohort.masks[row], at, region)[0] for row, at in places]
+    if transforms is None:
+        for number in mirrored:
+            images[number] = images[number][..., ::-1]
+            masks[number] = masks[number][..., ::-1]
+    else:
+        transforms[mirrored] @= np.array([[1, 0, 0], [0, -1, box[2] - 1], [0, 0, 1]])
+    return RawPatches(
+        torch.from_numpy(np.stack(images)),
+        torch.from_numpy(np.stack(masks)),
+        transforms,
+        box[1:],
+        torch.from_numpy(cohort.contoured[sources]),
+        cohort.window,
     )
 
 
-def scale_to_window(hu: npt.NDArray[np.int16], window: tuple[float, float]) -> Tensor:
+def scale_to_window(hu: Tensor, window: tuple[float, float]) -> Tensor:
     """Scale HU values so that the CT window (centre, width) spans 0 to 1, and clip the rest."""
     centre, width = window
-    values = (hu.astype(np.float32) - np.float32(centre - width / 2)) / np.float32(width)
-    return torch.from_numpy(np.clip(values, 0, 1, out=values))
+    return hu.to(torch.float32, copy=True).sub_(centre - width / 2).div_(width).clamp_(0, 1)
 
 
 def extract_input_patch(
-    volume: npt.NDArray[np.int16], corner: Corner, window: tuple[int, ...], context: int = 0
-) -> npt.NDArray[np.int16]:
+    volume: npt.NDArray[Scalar], corner: Corner, window: tuple[int, ...], context: int = 0
+) -> npt.NDArray[Scalar]:
     """Extract one input patch [1 + 2 context, ...] from a volume.
 
     Args:
-        volume: CT numbers, [D, H, W]
+        volume: CT numbers or labels, [D, H, W]
         corner: first voxel of the patch
         window: sides of the patch; two for slices, three for volumes
         context: neighbouring slices on each side that are further channels; beyond the volume, its
             last slice is repeated
     """
     box = (1,) * (3 - len(window)) + window
+    if not context:
+        return extract_subvolume(volume, corner, box).reshape(1, *window)
     slices = np.clip(np.arange(-context, context + 1) + corner[0], 0, len(volume) - 1)
     return np.stack(
         [extract_subvolume(volume, (int(z), *corner[1:]), box).reshape(window) for z in slices]
@@ -136,29 +179,45 @@ def _draw_transform(
     return np.array([[cosine, -sine * aspect], [sine / aspect, cosine]])
 
 
-def _extract_transformed(
-    volume: npt.NDArray[Scalar],
-    corner: Corner,
-    box: Corner,
-    matrix: Floats,
-    order: int,
-    context: int = 0,
-) -> npt.NDArray[Scalar]:
-    """Return a part of a volume whose slices are transformed about the part's centre.
+def _find_regions(
+    transforms: Floats, plane: tuple[int, ...], sizes: Integers
+) -> tuple[Integers, tuple[int, ...]]:
+    """Return the first pixels [B, 2] and the common size of the regions that patches are read from.
 
     Args:
-        order: 0 for the nearest voxel, 1 for linear interpolation
-        context: further slices on each side of the part
+        transforms: [B, 2, 3], from a patch's pixel (y, x, 1) to its position in its slice
+        sizes: height and width of each patch's slice, [B, 2]
     """
-    centre = (np.minimum(box[1:], volume.shape[1:]) - 1) / 2
-    offset = corner[1:] + centre - matrix @ centre
-    slices = np.clip(np.arange(-context, box[0] + context) + corner[0], 0, len(volume) - 1)
-    return np.stack(
-        [
-            affine_transform(volume[z], matrix, offset, box[1:], order=order, mode="nearest")
-            for z in slices
-        ]
-    )
+    vertices = np.array(list(product((0, plane[0] - 1), (0, plane[1] - 1), (1,))))
+    positions = transforms @ vertices.T
+    first = np.floor(positions.min(2)).astype(np.int64)
+    last = np.ceil(positions.max(2)).astype(np.int64)
+    sides = np.minimum(last - first + 1, sizes).max(0)
+    return first.clip(0, np.maximum(sizes - sides, 0)), tuple(sides.tolist())
+
+
+def _make_grid(
+    transforms: Floats, plane: tuple[int, ...], region: Sequence[int], device: torch.device
+) -> Tensor:
+    """Return the position of each pixel in its region, [B, H, W, 2] as `grid_sample` takes it."""
+    # torch's coordinates are in the order (x, y), and run from -1 to 1 in patch and region.
+    patch_radii = (np.array(plane) - 1) / 2
+    region_radii = np.maximum(np.array(region) - 1, 1) / 2
+    linear = transforms[..., :2] * patch_radii / region_radii[:, None]
+    shifts = transforms @ [*patch_radii, 1] / region_radii - 1
+    theta = np.dstack((linear[:, ::-1, ::-1], shifts[:, ::-1]))
+    size = [len(theta), 1, *plane]
+    return affine_grid(torch.from_numpy(theta).to(device), size, align_corners=True)
+
+
+def _resample(regions: Tensor, grid: Tensor, mode: str) -> Tensor:
+    """Resample the slices of integer regions [B, ..., h, w], repeating the pixels at their border.
+
+    In float64, the rounded values are the same on every device.
+    """
+    slices = regions.reshape(len(regions), -1, *regions.shape[-2:]).double()
+    values = grid_sample(slices, grid, mode, "border", align_corners=True).round_()
+    return values.to(regions.dtype).reshape(*regions.shape[:-2], *grid.shape[1:3])
 
 
 def _draw_corner(

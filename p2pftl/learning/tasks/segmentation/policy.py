@@ -21,6 +21,7 @@ from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.optional import require_packages
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, TrainingConfig
+from p2pftl.learning.interfaces import PendingBatch
 from p2pftl.learning.tasks.estimates import PredictedCases, Scores, add_macro_averages
 from p2pftl.learning.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
@@ -200,6 +201,17 @@ class Segmentation(NetworkTask):
         training_config: TrainingConfig,
         generator: np.random.Generator,
     ) -> Batch:
+        import torch
+
+        return self.read_batch(cohort, rows, training_config, generator).finish(torch.device("cpu"))
+
+    def read_batch(
+        self,
+        cohort: VolumeCohort,
+        rows: RowIndices,
+        training_config: TrainingConfig,
+        generator: np.random.Generator,
+    ) -> PendingBatch:
         from p2pftl.learning.tasks.segmentation.patches import sample_patches
 
         return sample_patches(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from itertools import product
 from operator import add
@@ -13,10 +14,12 @@ from torch import Tensor
 
 from p2pftl.core.utils.progress import track_items
 from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.learning.result_cache import Predictor
 from p2pftl.learning.tasks.segmentation.patches import extract_input_patch, scale_to_window
 
 OVERLAP = 0.25  # minimum overlap of neighbouring windows, as a fraction of a window
 BATCH_VOXELS = 2**17  # voxels per batch; larger batches need more memory and are no faster
+MAX_GPU_SHARE = 0.25  # of the free memory, for the probabilities of a volume; actors share a GPU
 
 
 def segment_volumes(
@@ -28,7 +31,7 @@ def segment_volumes(
     """Yield for each volume the most likely class of every voxel, [D, H, W].
 
     Where windows overlap, their probabilities are averaged; voxels near the border of a window
-    count less.
+    count less. This happens on the device of a `Predictor`.
 
     Args:
         network: returns the logits [B, classes, ...] of patches [B, 1 + 2 context, ...]
@@ -36,7 +39,8 @@ def segment_volumes(
         context: neighbouring slices on each side that are further channels
     """
     box = (1,) * (3 - len(window)) + window
-    weights = _make_weights(box)
+    device = torch.device(network.device if isinstance(network, Predictor) else "cpu")
+    weights = _make_weights(box).to(device)
     for volume in track_items("segmenting volumes", cohort.volumes):
         corners = list(product(*map(_place_windows, volume.shape, box)))
         total: Tensor | None = None
@@ -46,16 +50,26 @@ def segment_volumes(
             patches = np.stack(
                 [extract_input_patch(volume, corner, window, context) for corner in batch]
             )
-            probabilities = network(scale_to_window(patches, cohort.window)).softmax(1)
+            inputs = scale_to_window(torch.from_numpy(patches).to(device), cohort.window)
+            probabilities = network(inputs).softmax(1)
             if total is None:
                 padded = map(max, volume.shape, box)
-                total = torch.zeros(probabilities.shape[1], *padded)
+                total = _allocate_sums((probabilities.shape[1], *padded), device)
             for corner, part in zip(batch, probabilities, strict=True):
                 place = tuple(map(slice, corner, map(add, corner, box)))
-                total[:, *place] += part.reshape(-1, *box) * weights
+                total[:, *place] += (part.reshape(-1, *box) * weights).to(total.device)
         assert total is not None
         inside = tuple(slice(side) for side in volume.shape)
-        yield total.argmax(0)[inside].to(torch.uint8).numpy()
+        yield total.argmax(0)[inside].to(torch.uint8).cpu().numpy()
+
+
+def _allocate_sums(shape: tuple[int, ...], device: torch.device) -> Tensor:
+    """Return zeros on `device`, or on the CPU if they would crowd the network out of a GPU."""
+    if device.type == "cuda":
+        free, _ = torch.cuda.mem_get_info()
+        if math.prod(shape) * torch.float32.itemsize > MAX_GPU_SHARE * free:
+            return torch.zeros(shape)
+    return torch.zeros(shape, device=device)
 
 
 def _place_windows(size: int, side: int) -> list[int]:

@@ -6,6 +6,7 @@ import inspect
 import re
 from importlib import import_module
 from pathlib import Path
+from threading import current_thread, main_thread
 from typing import Any
 from unittest.mock import Mock
 
@@ -21,6 +22,8 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import ComputeSettings
 from p2pftl.learning.networks.device import choose_device, explain_cpu_fallback
 from p2pftl.learning.networks.precision import choose_precision
+from p2pftl.learning.tasks import network_objective
+from p2pftl.learning.tasks.interfaces import NetworkPolicy
 from p2pftl.scenario.participant_factory import ParticipantFactory
 from p2pftl.simulation.worker import convert_error
 from tests.support.cli.app import app
@@ -253,3 +256,61 @@ def test_detector_on_gpu_compiles_nothing(folder: Path, monkeypatch: pytest.Monk
     with use_gpu():
         run_on("cuda", folder, CASES["detection"] | {"rounds": 1})
     assert counted.called
+
+
+LONG = SGD | {"steps": 9}  # reaches into the next epoch
+JITTER = {"augment": "own:jitter"}
+ROTATED = CASES["segmentation-rotated"]
+PREFETCHED = {
+    "plain": {"training": LONG},
+    "augmented": OWN | {"training": LONG | JITTER | {"shift": 2, "rescan": 1}},
+    "views": {"training": LONG | {"shift": 2, "views": 2, "rescan": 1}},
+    "patches": ROTATED | {"training": SGD | JITTER | {"steps": 3, "flip": True}},
+    "boxes": CASES["detection"],
+}
+
+
+@pytest.mark.parametrize("case", PREFETCHED)
+@pytest.mark.slow
+def test_gpu_reads_next_batch_in_another_thread_without_changing_the_result(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    threads = []
+    make_generator = network_objective.make_generator
+    get_targets = NetworkPolicy.get_targets
+
+    def note_thread(function: Any) -> Any:
+        return lambda *arguments: threads.append(current_thread()) or function(*arguments)
+
+    monkeypatch.setattr(network_objective, "make_generator", note_thread(make_generator))
+    monkeypatch.setattr(NetworkPolicy, "get_targets", note_thread(get_targets))
+    file = write_scenario(folder, BASE, **PREFETCHED[case], rounds=1, compute={"device": "cuda"})
+    with use_gpu():
+        prefetched = run_locally(file, out=folder / "ahead")
+        assert set(threads) - {main_thread()}
+        threads.clear()
+        monkeypatch.setattr(network_objective.NetworkObjective, "prefetch", lambda *_: None)
+        plain = run_locally(file, out=folder / "plain")
+    assert set(threads) == {main_thread()}
+    assert prefetched.digest == plain.digest
+    assert prefetched.models == plain.models != {}
+
+
+@pytest.mark.slow
+def test_own_dataset_is_read_only_in_the_training_thread(tmp_path: Path) -> None:
+    threads = set()
+
+    class Noise(torch.utils.data.Dataset[Any]):
+        def __len__(self) -> int:
+            return 60
+
+        def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
+            threads.add(current_thread())
+            return torch.rand(4) + index, index % 2
+
+    settings = {"rounds": 1, "training": SGD, "compute": {"device": "cuda"}, "report": False}
+    with use_gpu() as gpu:
+        data = {"a": Noise(), "b": Noise()}
+        p2pftl.run(model=lambda: torch.nn.Linear(4, 2), data=data, **settings, out=tmp_path / "run")
+    assert gpu.backward_passes
+    assert not [thread for thread in threads if thread.name.startswith("batch reader")]

@@ -1,22 +1,32 @@
 from __future__ import annotations
 
+from typing import Any
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
 import torch
+from scipy.ndimage import affine_transform
 from torch import Tensor
 
 from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.learning.result_cache import Predictor
 from p2pftl.learning.tasks.interfaces import Batch
 from p2pftl.learning.tasks.segmentation.patches import extract_input_patch, sample_patches
 from p2pftl.learning.tasks.segmentation.sliding_window import segment_volumes
 from tests.support.learning.spheres import make_spheres
+from tests.support.stand_in_gpu import use_gpu, use_stand_in_gpu
 
 ROWS = np.array([2, 0])
 
 
+def draw_patches(*arguments: Any, device: str = "cpu", **options: Any) -> Batch:
+    return sample_patches(*arguments, **options).finish(torch.device(device))
+
+
 @pytest.mark.parametrize("window", [(16, 16), (4, 16, 16), (8, 40, 8)])
 def test_foreground_patches_contain_structure_with_aligned_mask(window: tuple[int, ...]) -> None:
-    batch = sample_patches(make_spheres(3), ROWS, window, 5, 1.0, True, np.random.default_rng(1))
+    batch = draw_patches(make_spheres(3), ROWS, window, 5, 1.0, True, np.random.default_rng(1))
     masks = batch.targets.masks
     assert batch.inputs.shape == (10, 1, *window)
     assert masks.shape == (10, *window)
@@ -31,7 +41,7 @@ def test_rotated_and_zoomed_patches_keep_their_masks_aligned(
 ) -> None:
     def sample(count: int, rotation: float, zoom: float) -> Batch:
         settings = 1.0, False, np.random.default_rng(1), context, rotation, zoom
-        return sample_patches(make_spheres(3), ROWS, window, count, *settings)
+        return draw_patches(make_spheres(3), ROWS, window, count, *settings)
 
     batch = sample(8, 180, 1.4)
     assert batch.inputs[:, context][batch.targets.masks == 1].mean() > 0.74  # 0.8 without blur
@@ -47,13 +57,13 @@ def test_rotation_keeps_a_disc_round_on_oblong_pixels() -> None:
     arrays = [disc.astype(np.int16)], [disc.astype(np.uint8)], np.ones((1, 1), bool)
     cohort = VolumeCohort(*arrays, (1, 3, 1), (40, 400), ("disc",))
     generator = np.random.default_rng(1)
-    batch = sample_patches(cohort, np.arange(1), (16, 48), 8, 0, False, generator, rotation=180)
+    batch = draw_patches(cohort, np.arange(1), (16, 48), 8, 0, False, generator, rotation=180)
     assert (batch.targets.masks.numpy() == disc).mean() > 0.97
 
 
 def test_patch_sampling_is_deterministic_for_same_seed() -> None:
     first, again = (
-        sample_patches(make_spheres(3), ROWS, (16, 16), 5, 0.5, True, np.random.default_rng(1))
+        draw_patches(make_spheres(3), ROWS, (16, 16), 5, 0.5, True, np.random.default_rng(1))
         for _ in range(2)
     )
     assert torch.equal(first.inputs, again.inputs)
@@ -83,3 +93,59 @@ def test_neighbouring_slices_become_input_channels_with_edge_padding() -> None:
         patch = extract_input_patch(volume, (z, 0, 0), (8, 8), context=1)
         assert patch.shape == (3, 8, 8)
         assert patch[:, 0, 0].tolist() == expected
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+@pytest.mark.parametrize("window", [(16, 24), (64, 8), (8, 16, 40)])
+def test_rotated_patches_equal_scipy_on_whole_slices(
+    monkeypatch: pytest.MonkeyPatch, window: tuple[int, ...], device: str
+) -> None:
+    random = np.random.default_rng(0)
+    shapes = [(8, 70, 50), (8, 20, 33), (8, 1, 90)]
+    volumes = [random.integers(-512, 512, shape, np.int16) for shape in shapes]
+    masks = [random.integers(0, 2, shape, np.uint8) for shape in shapes]
+    cohort = VolumeCohort(volumes, masks, np.ones((3, 1), bool), (1, 1, 1), (0, 1024), ("a",))
+    rows = np.repeat(range(3), 6)
+    box = (1,) * (3 - len(window)) + window
+    corners = [
+        (0, *random.integers(np.maximum(shapes[row][1:], box[1:]) - box[1:] + 1)) for row in rows
+    ]
+    matrices = random.normal(0, 0.8, (len(rows), 2, 2))
+    module = sample_patches.__module__
+    monkeypatch.setattr(f"{module}._draw_corner", Mock(side_effect=corners))
+    monkeypatch.setattr(f"{module}._draw_transform", Mock(side_effect=matrices))
+    with use_gpu():
+        batch = draw_patches(cohort, rows, window, 1, 0, False, random, zoom=2, device=device)
+        assert batch.inputs.device.type == batch.targets.masks.device.type == device
+        found = batch.inputs[:, 0].cpu() * 1024 - 512, batch.targets.masks.cpu()
+    for patches, arrays, order in zip(found, (volumes, masks), (1, 0), strict=True):
+        for patch, row, corner, matrix in zip(patches, rows, corners, matrices, strict=True):
+            centre = (np.minimum(box[1:], shapes[row][1:]) - 1) / 2
+            offset = corner[1:] + centre - matrix @ centre
+            expected = [
+                affine_transform(image, matrix, offset, box[1:], order=order, mode="nearest")
+                for image in arrays[row][: box[0]]
+            ]
+            np.testing.assert_array_equal(patch.reshape(box), expected)
+
+
+@pytest.mark.parametrize(("free_bytes", "stitched_on"), [(10**9, "cuda"), (10**5, "cpu")])
+def test_windows_are_stitched_on_the_gpu_if_they_fit(
+    monkeypatch: pytest.MonkeyPatch, free_bytes: int, stitched_on: str
+) -> None:
+    cohort = make_spheres(1, shape=(6, 36, 50))
+    (expected,) = segment_volumes(classify_by_hu, cohort, (4, 16, 16))
+    network = Mock(side_effect=classify_by_hu)
+    devices = []
+
+    def argmax(total: Tensor, axis: int) -> Tensor:
+        devices.append(total.device.type)
+        return torch.argmax(total, axis)
+
+    monkeypatch.setattr(Tensor, "argmax", argmax)
+    with use_stand_in_gpu(), monkeypatch.context() as patch:
+        patch.setattr(torch.cuda, "mem_get_info", lambda: (free_bytes, 10**9))
+        (found,) = segment_volumes(Predictor(network, "cuda"), cohort, (4, 16, 16))
+        assert network.call_args.args[0].is_cuda
+    assert devices == [stitched_on]
+    np.testing.assert_array_equal(found, expected)
