@@ -42,7 +42,9 @@ def time_batches() -> tuple[float, float]:
     reading = uploading = finishing = 0.0
     for _ in range(BATCHES):
         began = time.process_time()
-        read: Any = sample_patches(cohort, rows, (128,) * 3, 2, 0.5, True, generator, 0, ROTATION, ZOOM)
+        read: Any = sample_patches(
+            cohort, rows, (128,) * 3, 2, 0.5, True, generator, 0, ROTATION, ZOOM
+        )
         reading += time.process_time() - began
         is_raw = hasattr(read, "finish")
         began = time.process_time()

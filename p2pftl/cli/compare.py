@@ -33,7 +33,8 @@ Jobs = Annotated[
     option(
         min=1,
         metavar="N",
-        help="Number of parallel runs. Default: one per core with the local executor, else one.",
+        help="Number of parallel runs. Default: one per core with the local executor, as far as"
+        " the GPUs have room, else one.",
         rich_help_panel=ADVANCED,
     ),
 ]

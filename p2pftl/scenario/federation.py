@@ -13,6 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.events.facts import SourceTaskInfo
 from p2pftl.core.utils.progress import track_activity
+from p2pftl.core.utils.resources import Gpu
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import Rows, Unit, group_rows
@@ -333,16 +334,14 @@ class Federation:
         """The transfer policy, which selects the parameters that a twin trains and shares."""
         return extend_transfer(self.scenario.transfer, self.scenario.learner_extension)
 
-    def assign_worker_processes(
-        self, cores: int, gpu_memory: Sequence[int] = ()
-    ) -> ProcessAssignment:
+    def assign_worker_processes(self, cores: int, gpus: Sequence[Gpu] = ()) -> ProcessAssignment:
         """Assign the twins and the cloud to worker processes.
 
         A crash ends a whole process. So the cloud and every twin with a scripted crash each get a
         separate process.
 
         Args:
-            gpu_memory: free bytes of each GPU of the cluster, 0 where unknown
+            gpus: the cards that are available to the run
         """
         separate = [
             name for name in self.names if name == CLOUD or self.simulated_network.crashes(name)
@@ -353,11 +352,11 @@ class Federation:
             if name not in set(separate)
         }
         scenario = self.scenario
-        size = sum(map(measure_backbone_bytes, {scenario.model, *scenario.own_models.values()}))
-        if gpu_memory and scenario.compute.device == "cpu":
-            gpu_memory = ()
+        size = measure_backbone_bytes(scenario)
+        if scenario.compute.device == "cpu":
+            gpus = ()
         return assign_participants_to_processes(
-            speeds, separate, scenario.twins_per_actor, cores, size, gpu_memory
+            speeds, separate, scenario.twins_per_actor, cores, size, gpus
         )
 
     def prepare_data(self, progress: ProgressCallback = lambda *_: None) -> Self:

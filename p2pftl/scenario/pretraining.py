@@ -172,10 +172,13 @@ def make_no_transfer_scenario(scenario: Scenario) -> Scenario:
     return replace(scenario, model=model, transfer=transfer)
 
 
-def measure_backbone_bytes(model: ModelSpec) -> int:
-    """Return the size of a pretrained backbone's weights file in bytes, or 0 without one."""
-    file = Path(model.checkpoint or "") if isinstance(model, PretrainedSpec) else Path()
-    return file.stat().st_size if file.suffix == ".safetensors" and file.is_file() else 0
+def measure_backbone_bytes(scenario: Scenario) -> int:
+    """Return the total size of the weight files of the pretrained backbones, in bytes."""
+    models = {scenario.model, *scenario.own_models.values()}
+    files = [Path(model.checkpoint or "") for model in models if isinstance(model, PretrainedSpec)]
+    return sum(
+        one.stat().st_size for one in files if one.suffix == ".safetensors" and one.is_file()
+    )
 
 
 def describe_pretraining(scenario: Scenario, layout: ParameterLayout) -> PlannedModelInfo:

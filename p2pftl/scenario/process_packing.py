@@ -11,8 +11,9 @@ from typing import Literal
 
 import networkx as nx
 
-from p2pftl.core.utils.resources import count_usable_cores, measure_usable_memory
+from p2pftl.core.utils.resources import Gpu, count_usable_cores, measure_usable_memory
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.scenario.gpu_allocation import GpuAllocator
 from p2pftl.topology.graph import CLOUD, Topology
 
 MAX_SINGLE_ACTORS = 16
@@ -30,15 +31,6 @@ The processes may use up to half of the machine's memory. The rest is for data a
 BACKBONE_COPIES = 3
 """Peak number of backbone copies per process: the file, the network and a copy for saving."""
 
-GPU_PROCESS_BYTES = 1.5e9
-"""GPU memory of a process without its weights: 0.5 GB of CUDA context, and 1 GB for a batch.
-
-Forks do not share a context. These are estimates, which no real GPU has confirmed.
-"""
-
-GPU_BACKBONE_COPIES = 4
-"""Backbone copies on the GPU: the weights, their gradients and the two moments of Adam."""
-
 
 @dataclass(frozen=True)
 class ProcessAssignment:
@@ -54,7 +46,7 @@ def assign_participants_to_processes(
     twins_per_process: int | Literal["auto"],
     cores: int,
     backbone_bytes: int = 0,
-    gpu_memory: Sequence[int] = (),
+    gpus: Sequence[Gpu] = (),
 ) -> ProcessAssignment:
     """Distribute participants to processes.
 
@@ -67,17 +59,15 @@ def assign_participants_to_processes(
             memory suffices, else as many as needed for one process per core.
         backbone_bytes: size of the weights of a pretrained backbone, which every process holds;
             "auto" leaves cores unused if the memory is too small for them
-        gpu_memory: free bytes of each GPU that the processes share, 0 where unknown; "auto" starts
-            no more processes than fit
+        gpus: the cards that the processes share; "auto" starts no more processes than fit
     """
     count = len(speeds)
     if twins_per_process == "auto":
         processes, why = _count_processes(count, len(isolated), cores, backbone_bytes)
-        if gpu_memory:
-            fitting, gpu_reason = _count_gpu_processes(len(isolated), gpu_memory, backbone_bytes)
-            if fitting < processes:
-                processes = fitting
-                why = gpu_reason
+        allocator = GpuAllocator(gpus, backbone_bytes)
+        if gpus and (fitting := max(1, allocator.capacity - len(isolated))) < processes:
+            processes = fitting
+            why = allocator.explain_capacity()
     else:
         processes = math.ceil(count / twins_per_process)
         why = "as set by --workers or twins_per_actor"
@@ -148,19 +138,4 @@ def _count_processes(twins: int, isolated: int, cores: int, backbone_bytes: int)
     return min(cores, fitting), (
         f"because {wanted + isolated} actors of {each / 1e9:.1f} GB would take over half of the"
         f" memory ({machines * memory / 1e9:.0f} GB)"
-    )
-
-
-def _count_gpu_processes(
-    isolated: int, gpu_memory: Sequence[int], backbone_bytes: int
-) -> tuple[int, str]:
-    """Return how many worker processes fit on the GPUs, with an explanation for the user."""
-    smallest = min(gpu_memory)  # the placement gives every GPU the same load
-    each = GPU_PROCESS_BYTES + GPU_BACKBONE_COPIES * backbone_bytes
-    per_gpu = max(1, int(smallest / each))
-    fitting = max(1, per_gpu * len(gpu_memory) - isolated)
-    if not smallest:
-        return fitting, "because nvidia-smi reports no free memory of a GPU"
-    return fitting, (
-        f"because each needs about {each / 1e9:.1f} GB on a GPU with {smallest / 1e9:.1f} GB free"
     )

@@ -1,4 +1,4 @@
-"""Measure the processor cores and the memory that this process may use."""
+"""Measure the processor cores, the memory and the GPUs that this process may use."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import re
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 GC_THRESHOLD = 50_000  # new objects between garbage collections
@@ -16,6 +17,21 @@ GPU_QUERY = ("nvidia-smi", "--query-gpu=index,uuid,memory.free", "--format=csv,n
 GPU_QUERY_TIMEOUT = 30.0  # seconds
 CGROUP_LIST = Path("/proc/self/cgroup")
 CGROUP_ROOT = Path("/sys/fs/cgroup")
+
+
+@dataclass(frozen=True)
+class Gpu:
+    """A graphics card, or a MIG instance of one.
+
+    Attributes:
+        name: the value of CUDA_VISIBLE_DEVICES that selects it
+        free_bytes: None if the card does not tell
+        machine: Ray's id of its machine, or "" outside a cluster
+    """
+
+    name: str
+    free_bytes: int | None
+    machine: str = ""
 
 
 def count_usable_cores() -> int:
@@ -55,24 +71,35 @@ def measure_free_memory() -> int:
     return max(0, min([int(psutil.virtual_memory().available), *left]))
 
 
-def measure_gpu_memory() -> tuple[int, ...]:
-    """Return the free memory of each usable NVIDIA GPU in bytes, without opening a CUDA context.
+def list_gpus() -> list[Gpu]:
+    """Return the NVIDIA GPUs that this process may use, without opening a CUDA context.
 
-    The value is 0 for a GPU that does not tell. Without NVIDIA's driver, the result is empty.
+    Without NVIDIA's driver, the result is empty.
     """
     try:
         table = subprocess.check_output(
             GPU_QUERY, text=True, stderr=subprocess.DEVNULL, timeout=GPU_QUERY_TIMEOUT
         )
     except (OSError, subprocess.SubprocessError):
-        return ()
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    names = [name.strip() for name in (visible or "").split(",") if name]
-    sizes = []
-    for index, uuid, mebibytes in re.findall(r"^(\d+), (\S+), (.+)$", table, re.MULTILINE):
-        if visible is None or index in names or uuid.startswith(tuple(names)):
-            sizes.append(int(mebibytes) << 20 if mebibytes.isdigit() else 0)
-    return tuple(sizes)
+        return []
+    rows = re.findall(r"^(\d+), (\S+), (.+)$", table, re.MULTILINE)
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(index for index, _, _ in rows))
+    gpus = []
+    for name in filter(None, map(str.strip, visible.split(","))):
+        sizes = [size for index, uuid, size in rows if name == index or uuid.startswith(name)]
+        if not sizes and not name.startswith("MIG-"):  # nvidia-smi lists only whole cards
+            break  # CUDA also ignores everything from an invalid name on
+        gpus.append(Gpu(name, int(sizes[0]) << 20 if sizes and sizes[0].isdigit() else None))
+    return gpus
+
+
+def match_gpu_numbering() -> dict[str, str]:
+    """Return the environment in which a new process numbers the GPUs as nvidia-smi does.
+
+    CUDA would put the fastest card first. Numbers that the user has given keep their meaning.
+    """
+    is_chosen = os.environ.keys() & {"CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER"}
+    return {} if is_chosen else {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
 
 
 def _read_memory_limits() -> Iterator[tuple[int, int]]:

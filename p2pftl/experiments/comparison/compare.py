@@ -15,8 +15,10 @@ from p2pftl.core.errors import P2pftlError, UsageError, describe_os_error, sugge
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.core.utils.log_file import LogFile
+from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import track_activity
-from p2pftl.core.utils.resources import count_usable_cores
+from p2pftl.core.utils.resources import count_usable_cores, list_gpus
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.experiments.comparison.analysis.folds import join_folds
 from p2pftl.experiments.comparison.analysis.run_results import (
     ALL_TWINS,
@@ -59,9 +61,11 @@ from p2pftl.experiments.runner.run_folder import check_outside_scenario
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.results.finished_run import load_run
+from p2pftl.scenario.gpu_allocation import GpuAllocator
 from p2pftl.scenario.ignored_settings import list_ignored_settings
 from p2pftl.scenario.methods import METHODS
 from p2pftl.scenario.parsing.yaml_text import read_document
+from p2pftl.scenario.pretraining import measure_backbone_bytes
 from p2pftl.scenario.sections import TuningSection
 
 logger = logging.getLogger(__name__)
@@ -82,7 +86,7 @@ class ComparisonOptions:
     Attributes:
         settings: changes to the scenario as KEY=VALUE
         seeds: a number of seeds, or a list: "5" or "1,4,9"
-        jobs: number of parallel runs; by default one per core with the local executor, else 1
+        jobs: number of parallel runs; by default 1 on Ray, else one per core if the GPUs have room
         executor: executor of each run, "local" or "ray"
         baseline: variant that the others are compared with; by default the first
         target: METRIC=VALUE or METRIC for learning curves and the time to the target
@@ -324,6 +328,21 @@ class _Comparison:
         )
         return [join_folds(runs) if self.options.folds else runs[0] for runs in finished]
 
+    def _make_process_pool(self, specs: Sequence[RunSpec]) -> RunProcessPool:
+        """Choose how many of the runs are executed at a time, and on which GPUs."""
+        is_local = self.options.executor == "local"
+        jobs = self.options.jobs or (count_usable_cores() if is_local else 1)
+        jobs = min(jobs, max(1, len(specs)))
+        on_gpu = [spec.scenario for spec in specs if spec.scenario.compute.device != "cpu"]
+        allocator = GpuAllocator()
+        if on_gpu and (is_local or jobs > 1):  # a single run on Ray spreads over all cards itself
+            allocator = GpuAllocator(list_gpus(), max(map(measure_backbone_bytes, on_gpu)))
+        fitting = max(1, allocator.capacity)
+        if allocator.gpus and self.options.jobs is None and fitting < jobs:
+            jobs = fitting
+            notices.info(f"{format_count(jobs, 'run')} at a time, {allocator.explain_capacity()}")
+        return RunProcessPool(self.options.executor, jobs, self.lock, allocator)
+
     def _run_missing(self, specs: Sequence[RunSpec], split: str = "test") -> None:
         """Execute the unfinished runs in `specs`, after the source tasks that they depend on.
 
@@ -332,12 +351,9 @@ class _Comparison:
         """
         missing = [spec for spec in specs if spec.summary is None]
         sources = [spec for spec in list_source_runs(missing) if spec.summary is None]
-        jobs = self.options.jobs
-        if jobs is None:
-            jobs = count_usable_cores() if self.options.executor == "local" else 1
         pool: RunProcessPool | InProcessPool = InProcessPool(self.options.executor)
         if not self.options.in_process:
-            pool = RunProcessPool(self.options.executor, min(jobs, max(1, len(missing))), self.lock)
+            pool = self._make_process_pool(missing)
         self.log.enable()
         logger.info("%d of %d runs are left, %d at a time", len(missing), len(specs), pool.jobs)
         progress = self.make_display([*sources, *specs], pool.jobs, split)

@@ -20,9 +20,11 @@ import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError, describe_os_error
 from p2pftl.core.plugins.trust import is_trust_granted
+from p2pftl.core.utils.resources import Gpu, match_gpu_numbering
 from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
+from p2pftl.scenario.gpu_allocation import GpuAllocator
 from p2pftl.simulation.reaper import start_cleanup_process
 
 STATUSES = {0: "done", 3: "degraded"}  # by exit code
@@ -54,13 +56,16 @@ class RunProcessPool:
         executor: executor of each run, "local" or "ray"
         lock: descriptor of the open lock file; the processes inherit it, so that the folder stays
             locked as long as one of them lives
+        allocator: gives each process one GPU; without GPUs, the processes see what this one sees
     """
 
     executor: str
     jobs: int
     lock: int
+    allocator: GpuAllocator = field(default_factory=GpuAllocator)
     running: list[_RunProcess] = field(default_factory=list)
     _idle: list[subprocess.Popen[bytes]] = field(default_factory=list)
+    _gpus: dict[subprocess.Popen[bytes], Gpu | None] = field(default_factory=dict)
 
     def execute_runs(
         self,
@@ -151,17 +156,21 @@ class RunProcessPool:
         return _RunProcess(spec, process, time.monotonic())
 
     def _start_worker(self, log_file: Path) -> subprocess.Popen[bytes]:
+        gpu = self.allocator.choose_gpu(
+            [gpu for process, gpu in self._gpus.items() if process.returncode is None]
+        )
         with log_file.open("wb") as log:
             process = subprocess.Popen(
                 [sys.executable, "-P", "-m", "p2pftl.cli.worker"],
                 bufsize=0,
-                env=_build_environment(),
+                env=_build_environment(gpu),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
                 process_group=0,  # shield the worker from Ctrl-C; stop() forwards the signal
                 pass_fds=(self.lock,),
             )
+        self._gpus[process] = gpu
         assert process.stdout is not None
         os.set_blocking(process.stdout.fileno(), False)
         return process
@@ -277,9 +286,12 @@ def _describe_failure(log: Path, code: int) -> str:
     return lines[-1] if lines else f"exit code {code}"
 
 
-def _build_environment() -> dict[str, str]:
-    """Return environment variables that make a worker use this p2pftl and one thread."""
+def _build_environment(gpu: Gpu | None) -> dict[str, str]:
+    """Return environment variables that make a worker use this p2pftl, one thread and `gpu`."""
     package_folder = str(Path(p2pftl.__file__).parents[1])
     paths = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     paths = [package_folder, *(path for path in paths if path != package_folder)]
-    return {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
+    variables = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
+    if gpu:
+        variables |= match_gpu_numbering() | {"CUDA_VISIBLE_DEVICES": gpu.name}
+    return variables

@@ -11,7 +11,7 @@ from operator import call
 
 from p2pftl.core.events import RunPlanned
 from p2pftl.core.utils.progress import track_activity
-from p2pftl.core.utils.resources import count_usable_cores, measure_gpu_memory
+from p2pftl.core.utils.resources import count_usable_cores, list_gpus
 from p2pftl.data.cache import workers
 from p2pftl.data.cohort import SiteSource
 from p2pftl.experiments.runner.event_sinks import check_sinks
@@ -73,7 +73,7 @@ def preview_plan(scenario: Scenario) -> PlanPreview:
             wall_time = run_with_torch(
                 partial(describe_wall_time, plan, source_plan, cores, actor_seconds)
             )
-    packing = plan.assign_worker_processes(cores, measure_gpu_memory()).reason
+    packing = plan.assign_worker_processes(cores, list_gpus()).reason
     filters = "on" if scenario.filters_updates else "off"
     security = f"{scenario.security.describe()}; update filter {filters}"
     method = describe_method(dump_method(scenario))

@@ -20,6 +20,7 @@ from p2pftl.core.plugins.given_objects import list_given_objects
 from p2pftl.core.plugins.trust import is_trust_granted
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import label_activities, track_activity
+from p2pftl.core.utils.resources import Gpu
 from p2pftl.data.cache import workers
 from p2pftl.experiments.runner.checkpoints import check_resumable, check_same_data, is_complete
 from p2pftl.experiments.runner.event_sinks import EventSink, OpenedSink, check_sinks
@@ -51,6 +52,7 @@ from p2pftl.scenario.federation import Federation, build_federation, profile_twi
 from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.pretraining import (
     make_no_transfer_scenario,
+    measure_backbone_bytes,
     pin_pretrained_model,
 )
 from p2pftl.scenario.schema import Scenario
@@ -224,7 +226,7 @@ class _StageRunner:
     report: bool
     executor: InterruptibleExecutor | None = None
     cores: int = 1
-    gpu_memory: tuple[int, ...] = ()
+    gpus: Sequence[Gpu] = ()
     has_started: bool = False
 
     def run_stages(self, stages: Generator[_Stage, None, None]) -> RunOutcome:
@@ -291,7 +293,7 @@ class _StageRunner:
         """
         with _prepare_data(federation) as prepared:
             with self.interrupts.delay_interrupts():
-                executor, self.cores, self.gpu_memory = _start_executor(
+                executor, self.cores, self.gpus = _start_executor(
                     self.executor_name,
                     self.address,
                     federation,
@@ -339,7 +341,7 @@ class _StageRunner:
             stage.folder.path.absolute() / PREVIEWS_FOLDER,
             stage.resume,
             on_cluster=self.executor_name == "ray" and self.address not in (None, "local"),
-            gpu_memory=self.gpu_memory,
+            gpus=self.gpus,
         )
         try:
             outcome = first.run(sinks)
@@ -444,8 +446,8 @@ def _start_executor(
     view: RunDisplay,
     previous: InterruptibleExecutor | None,
     interrupts: InterruptHandler,
-) -> tuple[Executor, int, tuple[int, ...]]:
-    """Start the local or Ray executor, and return it with its cores and its GPUs' free bytes.
+) -> tuple[Executor, int, Sequence[Gpu]]:
+    """Start the local or Ray executor, and return it with its cores and its GPUs.
 
     Ray actors may still be starting when this returns.
 
@@ -476,10 +478,14 @@ def _start_executor(
             device=device,
             raise_if_stopped=interrupts.raise_if_stopped,
         )
-    gpu_memory = executor.cluster.gpu_memory
-    packing = federation.assign_worker_processes(executor.cores, gpu_memory)
+    try:
+        cores, gpus = executor.reserve(len(federation.names), measure_backbone_bytes(scenario))
+    except BaseException:  # the caller does not know the executor yet
+        executor.stop()
+        raise
+    packing = federation.assign_worker_processes(cores, gpus)
     view.show_status(packing.reason)
     executor.start_torch_import(packing.workers)
     if executor.cluster.dashboard:
         view.show_dashboard(executor.cluster.dashboard)
-    return executor, executor.cores, gpu_memory
+    return executor, cores, gpus

@@ -17,7 +17,7 @@ import torch
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.core.utils.resources import measure_gpu_memory
+from p2pftl.core.utils.resources import list_gpus
 from p2pftl.learning.config import Device, DeviceChoice
 
 
@@ -68,7 +68,7 @@ def choose_device(choice: DeviceChoice, setting: str = "compute.device") -> Devi
 def explain_cpu_fallback(choice: DeviceChoice) -> str:
     """Return why `auto` leaves this machine's GPU unused, or "" if it is used or there is none."""
     problem = find_gpu_problem() if choice == "auto" else None
-    if problem is None or not (torch.cuda.device_count() or measure_gpu_memory()):
+    if problem is None or not (torch.cuda.device_count() or list_gpus()):
         return ""
     return f"the CPU is used, because {problem.cause}; to use the GPU, {problem.fix}"
 

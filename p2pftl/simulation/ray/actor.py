@@ -10,11 +10,13 @@ step, and its event queue restores the order of events.
 
 from __future__ import annotations
 
+import os
 import queue
 import signal
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -121,19 +123,24 @@ class WorkerActor:
     Every method may be called at any time. Only one thread uses the worker.
 
     Args:
-        cpu_slots: number of actors of this machine that may compute at the same time, 0 for all
+        cpu_slots: how many of the run's actors on this machine may compute at once, 0 for all
+        gpu: the value for CUDA_VISIBLE_DEVICES, or None to leave it as it is
     """
 
-    def __init__(self, names: Sequence[str], cpu_slots: int = 0) -> None:
+    def __init__(self, names: Sequence[str], cpu_slots: int = 0, gpu: str | None = None) -> None:
         self._names = names
+        if gpu is not None:
+            os.environ["CUDA_VISIBLE_DEVICES"] = gpu
         reduce_garbage_collection()
         open_actor_log()
         self._log = SimulationLog()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         context = ray.get_runtime_context()
-        self._cpu_slots = CpuSlots(
-            Path(context.get_temp_dir()) / context.get_session_name(), cpu_slots
-        )
+        # Each run on a cluster has its own cores, and therefore its own slots.
+        folder = Path(context.get_temp_dir(), context.get_session_name(), context.get_job_id())
+        with suppress(OSError):  # `CpuSlots` then sets no limit
+            folder.mkdir(exist_ok=True)
+        self._cpu_slots = CpuSlots(folder, cpu_slots)
         self._worker: Worker | None = None
         self._store = _StagedStore(Path())
         self._saving = threading.Lock()

@@ -13,17 +13,17 @@ import ray
 from ray.exceptions import ActorUnavailableError, RayActorError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from p2pftl.learning.config import DeviceChoice
+from p2pftl.scenario.gpu_allocation import GpuAllocator
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray.actor import WorkerActor
 from p2pftl.simulation.ray.cluster import RayCluster
 from p2pftl.simulation.ray.placement import WorkerPlacement, place_workers
 from p2pftl.simulation.ray.reports import ActorLocation, identify_machine
+from p2pftl.simulation.ray.reservation import Reservation
 
 ANSWER_TIMEOUT = 60.0  # seconds for an actor to reply to a short call, or to exit
 ACTOR_START_TIMEOUT = 120.0  # seconds for a new process to start on a cluster that may be full
 ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a message to arrive
-CUSTOM_RESOURCE_SHARE = 0.001  # small, because the resource only decides where an actor runs
 
 
 @dataclass
@@ -32,7 +32,7 @@ class ActorRecord:
 
     Attributes:
         names: participants that the actor was started for
-        placement: the assigned machine and GPU fraction
+        placement: the assigned machine and GPU
         location_ref: future for the actor's location, which resolves once the actor has started
         known_version: version of the last `RoutingUpdate` sent to the actor
         location: where the actor runs, None until `location_ref` has been read
@@ -54,13 +54,15 @@ class ActorRecord:
 class ActorRegistry:
     """A driver's Ray actors, indexed by numbers that are never reused.
 
-    Args:
-        device: device setting, which decides whether the actors use the cluster's GPUs
+    Attributes:
+        reservation: the cores and GPUs that the actors may use
+        backbone_bytes: size of the pretrained weights that each actor holds
     """
 
-    def __init__(self, cluster: RayCluster, device: DeviceChoice) -> None:
+    def __init__(self, cluster: RayCluster, reservation: Reservation) -> None:
         self.cluster = cluster
-        self.device = device
+        self.reservation = reservation
+        self.backbone_bytes = 0
         self.actors: dict[int, ActorRecord] = {}
         self._titles: Counter[str] = Counter()
         self._count = 0
@@ -80,17 +82,28 @@ class ActorRegistry:
                 the actor still responds.
         """
         free = self.find_responsive_actors(self.actors)
-        numbers = []
-        placements = place_workers(worker_groups, self.cluster.machines(), self.device)
-        for group, placement in zip(worker_groups, placements, strict=True):
-            number = previous.get(group[0], -1)
-            if number not in free or self.actors[number].names != tuple(group):
-                number = self.start_actor(group, placement)
-            free.discard(number)
-            numbers.append(number)
-        for number in [number for number in self.actors if number not in numbers]:
+        numbers = {self.actors[number].names: number for number in free & {*previous.values()}}
+        groups = [*map(tuple, worker_groups)]
+        kept = {numbers[group] for group in groups if group in numbers}
+        for number in self.actors.keys() - kept:  # first, to free their GPU memory
             self.kill_actor(number)
-        return numbers
+        new = [group for group in groups if group not in numbers]
+        for group, placement in zip(new, self._place(new, self.actors.values()), strict=True):
+            numbers[group] = self.start_actor(group, placement)
+        return [numbers[group] for group in groups]
+
+    def _place(
+        self, worker_groups: Sequence[Sequence[str]], running: Collection[ActorRecord]
+    ) -> list[WorkerPlacement]:
+        self.reservation.acquire(len(worker_groups))
+        placements = place_workers(
+            worker_groups,
+            self.reservation.list_machines(),
+            GpuAllocator(self.reservation.gpus, self.backbone_bytes),
+            [(record.names, record.placement) for record in running],
+        )
+        self.reservation.release_surplus([*placements, *(one.placement for one in running)])
+        return placements
 
     def start_actor(self, names: Sequence[str], placement: WorkerPlacement, deaths: int = 0) -> int:
         """Start an actor that is named after its participants, and return its number."""
@@ -100,23 +113,19 @@ class ActorRegistry:
         title = name if self._titles[name] == 1 else f"{name} #{self._titles[name]}"
         options: dict[str, Any] = {
             "name": title,
-            "num_cpus": 0,
+            "num_cpus": 0,  # the reservation holds its core and GPU
             "max_restarts": 0,
             "max_task_retries": 0,
             "max_concurrency": 4,
             "scheduling_strategy": NodeAffinitySchedulingStrategy(placement.machine, soft=False),
         }
-        if placement.gpu_share:
-            options["num_gpus"] = placement.gpu_share
-        if placement.custom_resource:
-            options |= {
-                "resources": {placement.custom_resource: CUSTOM_RESOURCE_SHARE},
-                "scheduling_strategy": "DEFAULT",
-            }
         self._count += 1
-        cores = {machine.id: machine.cores for machine in self.cluster.machines()}
+        cores = {machine.id: machine.cores for machine in self.reservation.list_machines()}
+        gpu = placement.gpu.name if placement.gpu else None
+        if gpu is None and self.cluster.address:
+            gpu = ""  # hides the cards of other jobs
         actor: Any = self._actor_class.options(**options).remote(
-            names, round(cores.get(placement.machine, 0.0))
+            names, round(cores.get(placement.machine, 0.0)), gpu
         )
         self.actors[self._count] = ActorRecord(
             actor, tuple(names), placement, actor.get_location.remote(), deaths
@@ -129,18 +138,19 @@ class ActorRegistry:
         Returns:
             The new actor's number, or None if every machine with the participants' data is offline.
         """
-        machines = self.cluster.machines()
         placement = dead.placement
-        if placement.custom_resource:
-            if not any(placement.custom_resource in one.custom_resources for one in machines):
+        online = {machine.id for machine in self.cluster.machines()}
+        if placement.machine not in online:
+            running = [one for one in self.actors.values() if one.placement.machine in online]
+            lost = [
+                one.names for one in self.actors.values() if one.placement.machine not in online
+            ]
+            # If the run holds no other machine, its new reservation must serve all lost actors.
+            placement, *_ = self._place(
+                [names, *(one for one in lost if one != dead.names)], running
+            )
+            if dead.placement.is_bound and not placement.is_bound:
                 return None
-        elif placement.machine not in {one.id for one in machines}:
-            # The old machine is offline, so choose the one with the fewest actors per core.
-            load = Counter(record.placement.machine for record in self.actors.values())
-            best = min(machines, key=lambda one: ((load[one.id] + 1) / (one.cores or 0.1), one.id))
-            free = ray.available_resources().get("GPU", 0.0)  # type: ignore[no-untyped-call]
-            gpu_share = placement.gpu_share if free >= placement.gpu_share else 0.0
-            placement = WorkerPlacement(best.id, gpu_share)
         return self.start_actor(names, placement, dead.deaths + 1)
 
     def find_responsive_actors(self, numbers: Collection[int]) -> set[int]:

@@ -11,19 +11,16 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator
-from functools import cached_property
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, TypeVar
 
 import psutil
 import ray
-from ray.exceptions import RayError
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
-from p2pftl.core.utils.resources import count_usable_cores, measure_gpu_memory
+from p2pftl.core.utils.resources import count_usable_cores, match_gpu_numbering
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray import head
@@ -49,7 +46,6 @@ T = TypeVar("T")
 START_ATTEMPTS = 5
 AGENT_TIMEOUT_MESSAGE = b"Timed out waiting for file"  # in the raylet's log
 MAX_CAUSE_LENGTH = 200  # characters
-GPU_ANSWER_TIMEOUT = 120.0  # seconds
 CHECK_INTERVAL = 1.0  # seconds of waiting between two checks that Ray is alive
 START_POLL_INTERVAL = 0.1  # seconds
 ADDRESS_FILE = "ray/ray_current_cluster"  # below RAY_TMPDIR; `ray.init` connects to this address
@@ -188,24 +184,6 @@ class RayCluster:
         self.check_alive()
         return [_parse_machine(node) for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
 
-    @cached_property
-    def gpu_memory(self) -> tuple[int, ...]:
-        """The free bytes of each of Ray's GPUs, 0 where unknown.
-
-        They are measured once, before the actors use any. A GPU counts with the smallest value on
-        its machine.
-        """
-        sizes: list[int] = []
-        for machine in self.machines():
-            if not machine.gpus:
-                continue
-            measured = _measure_remote_gpus(machine) if self.address else measure_gpu_memory()
-            # Ray may be told of more GPUs than there are cards, so that several share one.
-            count = math.ceil(machine.gpus)
-            sharing = math.ceil(count / max(1, len(measured)))
-            sizes += [min(measured, default=0) // sharing] * count
-        return tuple(sizes)
-
     def stop(self) -> None:
         """Disconnect from Ray, and shut down and delete the cluster if it is private.
 
@@ -246,7 +224,7 @@ class RayCluster:
         _check_loopback()
         self.folder = folder = create_private_folder()
         _used_folders.append(folder)
-        variables = write_token_file(folder) | LOOPBACK_ONLY
+        variables = write_token_file(folder) | LOOPBACK_ONLY | match_gpu_numbering()
         variables |= {"TMPDIR": str(folder), "RAY_TMPDIR": str(folder), "RAY_ADDRESS": None}
         # A file such as yaml.py in the working folder must not replace a module of Ray's processes.
         variables["PYTHONSAFEPATH"] = "1"
@@ -324,22 +302,6 @@ class RayCluster:
                 cause = "its agent missed Ray's limit of 15 s"
         cores = format_count(count_usable_cores(), "core")
         return f"{cause} (load {os.getloadavg()[0]:.0f} on {cores})"
-
-
-def _measure_remote_gpus(machine: Machine) -> tuple[int, ...]:
-    """Return the free bytes of each GPU of a machine, or nothing if it does not answer."""
-    task = ray.remote(measure_gpu_memory).options(
-        num_cpus=0,
-        scheduling_strategy=NodeAffinitySchedulingStrategy(machine.id, soft=False),
-        # Ray would otherwise hide the GPUs from a task that reserves none.
-        runtime_env={"env_vars": {"RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES": "1"}},
-    )
-    try:
-        sizes: tuple[int, ...] = ray.get(task.remote(), timeout=GPU_ANSWER_TIMEOUT)
-    except RayError as error:
-        logger.warning("the GPUs of a machine could not be measured (%s)", type(error).__name__)
-        return ()
-    return sizes
 
 
 def _check_loopback() -> None:

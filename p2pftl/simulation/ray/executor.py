@@ -21,11 +21,18 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 import ray
-from ray.exceptions import ActorUnschedulableError, RayActorError, RayError, RayTaskError
+from ray.exceptions import (
+    ActorUnschedulableError,
+    GetTimeoutError,
+    RayActorError,
+    RayError,
+    RayTaskError,
+)
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, ScenarioError, UsageError
 from p2pftl.core.params import Vector
+from p2pftl.core.utils.resources import Gpu
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.learning.config import DeviceChoice
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
@@ -47,6 +54,7 @@ from p2pftl.simulation.ray.cluster import RayCluster
 from p2pftl.simulation.ray.machine_checks import check_machines, name_machine_in_error
 from p2pftl.simulation.ray.placement import split_by_data_location
 from p2pftl.simulation.ray.reports import ActorFailure, MessageId, RoutingUpdate, StepReports
+from p2pftl.simulation.ray.reservation import Reservation
 from p2pftl.simulation.ray.user_objects import explain_unloadable_objects, send_user_code_by_value
 from p2pftl.simulation.ray.watchdog import ActorWatchdog
 from p2pftl.simulation.worker import (
@@ -70,7 +78,7 @@ class RayExecutor:
         run: identifier of the run, Ray's namespace for the names of the actors
         address: address of a Ray cluster; None starts one on this machine
         device: whether the actors use the GPUs of the cluster
-        raise_if_stopped: see `RayCluster.connect`
+        raise_if_stopped: see `RayCluster.connect` and `Reservation`
 
     Raises:
         UsageError: E604 if the cluster cannot be reached, E613 if an object cannot be serialised
@@ -88,7 +96,8 @@ class RayExecutor:
         self.cluster = RayCluster(address, run, notice)
         self.notice = notice
         self.device = device
-        self._actors = ActorRegistry(self.cluster, device)
+        reservation = Reservation(self.cluster, device, raise_if_stopped)
+        self._actors = ActorRegistry(self.cluster, reservation)
         self._actor_numbers: dict[str, int] = {}
         self._run = 0  # number of calls of `start_participants`
         self._worker_arguments: tuple[object, ...] = ()  # references to builder and store
@@ -109,10 +118,21 @@ class RayExecutor:
             self._serialisation = stack.pop_all()
         self._watchdog = ActorWatchdog(self._actors)
 
-    @property
-    def cores(self) -> int:
-        """The total number of CPU cores on the cluster's online machines."""
-        return max(1, int(sum(machine.cores for machine in self.cluster.machines())))
+    def reserve(self, processes: int, backbone_bytes: int = 0) -> tuple[int, Sequence[Gpu]]:
+        """Reserve free cores and GPUs for up to `processes` actors, and return them.
+
+        This waits, and says so, while the cluster has none. Starting the actors frees the rest.
+
+        Args:
+            backbone_bytes: size of the pretrained weights that each actor holds
+
+        Raises:
+            UsageError: E611, if the device is "cuda" and no machine has a GPU
+        """
+        self._actors.backbone_bytes = backbone_bytes
+        reservation = self._actors.reservation
+        reservation.acquire(processes)
+        return int(sum(one.cores for one in reservation.list_machines())), reservation.gpus
 
     def get_process_id(self, name: str) -> int:
         """Return the process id of a participant's actor on its machine."""
@@ -242,8 +262,10 @@ class RayExecutor:
         self, build_participant: ParticipantBuilder, store: CheckpointStore
     ) -> Callable[[], None] | None:
         """Return a function that builds a twin which may run on any machine, if there is one."""
+        if self.device == "cuda":  # the run holds no GPU on an idle machine
+            return None
         for name, number in self._actor_numbers.items():
-            if name != CLOUD and not self._actors[number].placement.custom_resource:
+            if name != CLOUD and not self._actors[number].placement.is_bound:
                 keys = {name: self._private_keys[name]} if self._private_keys else {}
                 return partial(_build_and_discard, build_participant, store, keys, name)
         return None
@@ -277,9 +299,10 @@ class RayExecutor:
         again = isinstance(error, RayActorError) and record.deaths + 1 < MAX_START_ATTEMPTS
         replacement = self._actors.restart_actor(names, record) if again else None
         if replacement is None:
+            fate = "did not answer" if isinstance(error, GetTimeoutError) else "died"
             raise UsageError(
                 codes.PROCESS_DIED,
-                f"the process of {', '.join(names[:4])} died while {activity}"
+                f"the process of {', '.join(names[:4])} {fate} while {activity}"
                 + (f", {record.deaths + 1} times" if record.deaths else ""),
                 fix="free some memory, or raise twins_per_actor",
             ) from error

@@ -48,7 +48,7 @@ def check_machines(
     The other machines reveal missing images or weights when they build their own twins.
 
     Args:
-        build_twin: builds and discards a twin, or None if all twins are bound to their machines
+        build_twin: builds and discards a twin, or None if idle machines cannot build one
 
     Raises:
         P2pftlError: E623 for the run folder, E301 for images, E127 for weights, each with the

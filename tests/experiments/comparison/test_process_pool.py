@@ -14,6 +14,7 @@ import threading
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 from typer.testing import CliRunner
 
@@ -28,6 +29,7 @@ from tests.support.cli.app import app
 from tests.support.cli.output import plain
 from tests.support.experiments.comparison_scenario import TINY
 from tests.support.experiments.two_stage import base
+from tests.support.nvidia_smi import pretend_gpus
 from tests.support.runs import write_scenario
 
 QUICK = """
@@ -104,6 +106,43 @@ def test_process_pool_interrupt_terminates_workers_and_releases_lock(
     assert all(process.poll() is not None for process in processes)
     with (tmp_path / "lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "cards"),
+    [
+        ([], ["2", "1", "2"]),
+        (["--jobs=4"], ["2", "1", "2", "2"]),
+        (["--set=compute.device=cpu"], [None] * 4),
+        (["--executor=ray"], [None]),
+    ],
+)
+def test_comparison_spreads_as_many_runs_as_fit_over_the_gpus(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: list[str], cards: list[str | None]
+) -> None:
+    pretend_gpus(tmp_path, monkeypatch, 500, 1500, 4000)
+    monkeypatch.setattr("p2pftl.experiments.comparison.compare.count_usable_cores", lambda: 8)
+    found = []
+
+    def start_and_interrupt(
+        pool: RunProcessPool, specs: list[RunSpec], interrupts: InterruptHandler, _: object
+    ) -> None:
+        def note_cards(*_: object) -> None:
+            environments = [psutil.Process(run.process.pid).environ() for run in pool.running]
+            found.extend(one.get("CUDA_VISIBLE_DEVICES") for one in environments)
+            raise KeyboardInterrupt
+
+        execute_runs(pool, specs, interrupts, note_cards)
+
+    execute_runs = RunProcessPool.execute_runs
+    monkeypatch.setattr(RunProcessPool, "execute_runs", start_and_interrupt)
+    file = tmp_path / "tiny.yaml"
+    file.write_text(TINY, encoding="utf-8")
+    arguments = ["--methods=gossip,fedavg", "--seeds=1,2", f"--out={tmp_path}/out", *options]
+    _, output, error = run_pool_command("compare", file, *arguments)
+    assert found == cards, output + error
+    assert ("3 runs at a time" in output) == (not options)
 
 
 def test_comparison_progress_prints_one_line_per_finished_run(

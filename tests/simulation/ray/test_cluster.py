@@ -38,6 +38,7 @@ from tests.support.runs import (
     write_scenario,
 )
 from tests.support.toys import Toy, conduct, simulate, toy
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -108,7 +109,8 @@ def test_multi_node_run_spreads_workers_evenly_and_matches_local_digest(
     assert outcome.digest == simulate(run, tmp_path / "local").digest
     assert not outcome.degraded
     assert sorted(Counter(where(executor, run).values()).values()) == [2, 2, 2]
-    assert executor.cores == 6
+    # Of six cores, the run keeps one for each actor. ct-05 has its own actor, beside its data.
+    wait_for(lambda: ray.available_resources()["CPU"] == 2)
 
 
 def test_twin_is_pinned_to_node_holding_its_data_in_separate_process(

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
+import ray
 
 from p2pftl.core import events
 from p2pftl.core.errors import UsageError
-from p2pftl.core.utils.resources import measure_gpu_memory
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.process_packing import assign_participants_to_processes
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray import head
 from p2pftl.simulation.ray.cluster import START_ATTEMPTS, RayCluster
@@ -22,70 +20,34 @@ from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.simulation.reaper import start_cleanup_process
 from p2pftl.topology.topologies import Ring
 from tests.support.actors import killer, needs_forks
+from tests.support.nvidia_smi import pretend_gpus
 from tests.support.toys import conduct, toy
 
 QUICKSTART = Path(__file__).parents[3] / "scenarios" / "quickstart.yaml"
-SIXTEEN = {f"ct-{number:02}": 1.0 for number in range(16)}
-
-
-def pretend_gpus(folder: Path, monkeypatch: pytest.MonkeyPatch, *mebibytes: object) -> None:
-    rows = [f"echo '{index}, GPU-{index}abc, {size}'" for index, size in enumerate(mebibytes)]
-    (folder / "nvidia-smi").write_text("\n".join(["#!/bin/sh", *rows]))
-    (folder / "nvidia-smi").chmod(0o755)
-    monkeypatch.setenv("PATH", str(folder), prepend=os.pathsep)
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-
-
-@pytest.mark.parametrize(
-    ("visible", "expected"), [("1", (2 << 20,)), ("GPU-0a,2", (1 << 20, 0)), ("", ())]
-)
-def test_gpu_memory_is_measured_for_visible_devices_only(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, visible: str, expected: tuple[int, ...]
-) -> None:
-    pretend_gpus(tmp_path, monkeypatch, 1, 2, "[N/A]")
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-    assert measure_gpu_memory() == expected
-
-
-@pytest.mark.parametrize(
-    ("gigabytes", "backbone", "setting", "actors"),
-    [
-        ([8], 0, "auto", 5),
-        ([8], 350_000_000, "auto", 2),
-        ([80, 4], 0, "auto", 4),
-        ([80], 0, "auto", 17),
-        ([0, 0], 0, "auto", 2),
-        ([4], 0, 1, 17),
-    ],
-)
-def test_automatic_packing_of_twins_and_cloud_fits_the_smallest_gpu(
-    monkeypatch: pytest.MonkeyPatch, gigabytes: list[int], backbone: int, setting: Any, actors: int
-) -> None:
-    monkeypatch.setattr("p2pftl.scenario.process_packing.measure_usable_memory", lambda: 2**40)
-    sizes = [size * 10**9 for size in gigabytes]
-    packing = assign_participants_to_processes(SIXTEEN, ["cloud"], setting, 8, backbone, sizes)
-    assert len(packing.workers) == actors
 
 
 @pytest.mark.ray
 @pytest.mark.slow
-def test_sixteen_twins_on_a_small_logical_gpu_get_two_actors(
+def test_sixteen_twins_get_one_actor_on_each_card_that_has_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pretend_gpus(tmp_path, monkeypatch, 4000)
-    monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 1}')
+    pretend_gpus(tmp_path, monkeypatch, 100, 2000, 2000)
+    monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 3}')
     monkeypatch.setattr("p2pftl.simulation.ray.cluster.count_usable_cores", lambda: 3)
     executor = RayExecutor(run="gpus")
     try:
-        assert executor.cores == 3
-        sizes = executor.cluster.gpu_memory
-        assert sizes == RayCluster("an existing cluster", "gpus").gpu_memory == (4000 << 20,)
-        scenario = load_scenario(QUICKSTART, ["topology.twins=16"])
-        executor.start_torch_import(
-            build_federation(scenario).assign_worker_processes(32, sizes).workers
-        )
-        assert executor.run_with_torch(lambda: os.environ["CUDA_VISIBLE_DEVICES"]) == "0"
-        assert len({executor.get_process_id(f"ct-{number:02}") for number in range(1, 17)}) == 2
+        cores, gpus = executor.reserve(16)
+        assert cores == 3
+        federation = build_federation(load_scenario(QUICKSTART, ["topology.twins=16"]))
+        workers = federation.assign_worker_processes(32, gpus).workers
+        executor.start_torch_import(workers)
+        cards = [
+            ray.get_actor(f"{names[0]} and 7 more").call_in_worker_thread.remote(
+                lambda: os.environ["CUDA_VISIBLE_DEVICES"]
+            )
+            for names in workers
+        ]
+        assert sorted(ray.get(cards)) == ["1", "2"]
     finally:
         executor.stop()
 
