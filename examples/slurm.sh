@@ -1,10 +1,12 @@
 #!/bin/bash
 # One run as a Slurm job, which queues itself again until the run is done (docs/how-to/cluster.md):
 #   sbatch [--nodes=N --exclusive] slurm.sh SCENARIO RUN [further options of p2pftl run]
+# It asks for one GPU on each node. For a run on CPUs, delete the line with --gres.
 #SBATCH --job-name=p2pftl
 #SBATCH --time=04:00:00
 #SBATCH --ntasks-per-node=1
 #SBATCH --cpus-per-task=8
+#SBATCH --gres=gpu:1
 #SBATCH --mem=32G
 #SBATCH --requeue
 #SBATCH --open-mode=append
