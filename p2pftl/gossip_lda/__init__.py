@@ -16,7 +16,7 @@ Terms:
 - A *block* of a record is one ridge problem. A classifier has one, and several labels one each.
 - A *part* is a kind of signed record that each twin publishes: statistics or calibration losses.
 - The *shared head* is fitted to the total, and the *local head* to one twin's images. The *site
-  head* is fitted to a twin's images and the weighted records of its peers.
+  head* is a part that is common to a twin and its weighted peers, plus the twin's own part.
 - A *bag* is a group of slices with a single label, such as a study. It enters the statistics as its
   mean embedding.
 - A *release* is the statistics of a batch of patients, sent under differential privacy or secure
@@ -30,7 +30,8 @@ A round, in the order in which the data flow. Its records cross the whole graph,
     3. replication.py    signed records spread from neighbour to neighbour (`record_store.py`)
     4. checks.py         impossible records are refused, and the others add up to the total
     5. calibration.py    held-out losses spread in the same way, and give the softmax temperature
-    6. heads.py          total -> shared head; `peer_weights.py` and `guard.py` -> site head
+    6. heads.py          total -> shared head; `peer_weights.py`, `own_parts.py` and `guard.py` ->
+                         site head
     7. install_heads.py  the head becomes the last layer of the twin's model
 
 `policy.py` has the scenario's keys. `learner.py` runs steps 1 and 2 in place of local training, and

@@ -38,7 +38,7 @@ from p2pftl.core.intervals import Estimate, average_estimates, estimate_auroc, e
 from p2pftl.gossip_lda.peer_weights import has_enough_data_to_weight_peers
 from p2pftl.gossip_lda.record import FactorRecord, Record
 from p2pftl.learning.lda.projection import Floats
-from p2pftl.learning.lda.ridge import Ridge
+from p2pftl.learning.lda.ridge import RidgeProblem
 from p2pftl.learning.lda.site_rows import SiteRows, compute_held_out_scores
 from p2pftl.learning.privacy.ledger import RowMask
 
@@ -76,7 +76,7 @@ class Score(NamedTuple):
 def find_harmful_peers(
     samples: Sequence[tuple[SiteRows, RowMask]],
     peers: Mapping[str, tuple[Record, float]],
-    make_ridge: Callable[[Collection[str]], Ridge],
+    make_ridge: Callable[[Collection[str]], RidgeProblem],
 ) -> tuple[str, ...]:
     """Return the peers that a site must leave out so that its head does not fail.
 
@@ -132,7 +132,7 @@ def _search_for_passing_head(
 
 
 def _score_held_out(
-    ridge: Ridge, rows: SiteRows, is_fitted: RowMask, tolerance: float
+    ridge: RidgeProblem, rows: SiteRows, is_fitted: RowMask, tolerance: float
 ) -> list[Score]:
     """Score a ridge on held-out patients. Without a solution, there are no scores."""
     solution = ridge.solve()

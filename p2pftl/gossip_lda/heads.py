@@ -5,13 +5,20 @@ Peer weights and site heads never leave the site. This module needs no twin and 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
 import numpy as np
 
 from p2pftl.gossip_lda.guard import find_harmful_peers
+from p2pftl.gossip_lda.own_parts import (
+    SiteRidge,
+    WeightedPeer,
+    choose_share,
+    fit_own_part,
+    move_thresholds,
+)
 from p2pftl.gossip_lda.peer_weights import (
     PeerScores,
     compute_peer_weights,
@@ -26,7 +33,14 @@ from p2pftl.learning.lda.class_statistics import (
     sum_log_losses,
 )
 from p2pftl.learning.lda.projection import Floats
-from p2pftl.learning.lda.ridge import VARIANCE_FLOOR, LinearHead, Penalty, Ridge, RidgeSolution
+from p2pftl.learning.lda.ridge import (
+    VARIANCE_FLOOR,
+    LinearHead,
+    Penalty,
+    Ridge,
+    RidgeProblem,
+    RidgeSolution,
+)
 from p2pftl.learning.lda.site_rows import (
     SiteRows,
     compute_held_out_logits,
@@ -52,11 +66,13 @@ class PeerStatistics:
     Attributes:
         cap: factor on the statistics in the shared head, see `checks.cap_largest_site`
         includes_site: whether the site's own training patients are part of the statistics
+        sites: the number of sites behind a secure sum
     """
 
     record: Record
     cap: float = 1.0
     includes_site: bool = False
+    sites: int = 1
 
 
 PeersByBlock = Sequence[Mapping[str, PeerStatistics]]
@@ -67,7 +83,7 @@ PeersByBlock = Sequence[Mapping[str, PeerStatistics]]
 class SiteHead:
     """A site's personalised linear head, with the weight that it gave each peer.
 
-    It solves one ridge problem.
+    It solves one ridge problem, see `own_parts`.
 
     Attributes:
         head: the uncalibrated head, or None if the site keeps the shared head
@@ -136,42 +152,90 @@ def fit_site_head(
     local: LocalData, total: Record, peers: Mapping[str, PeerStatistics], penalty: Penalty
 ) -> SiteHead:
     """Fit a site's personalised head of one block to its own and its peers' weighted statistics."""
-    weights, patients = weigh_peers(local, total.make_ridge(penalty), peers)
-    counts = local.record.counts + sum(peer.cap * peer.record.counts for peer in peers.values())
-    if any(peer.includes_site for peer in peers.values()):
-        counts = total.counts
-    has_same_images = np.allclose(counts, total.counts, rtol=0, atol=0.1)
+    shared = total.make_ridge(penalty)
+    weights, patients = weigh_peers(local, shared, peers)
 
-    @lru_cache(maxsize=1)
-    def sum_records(*left_out: str) -> Record:
-        used = {name: weight for name, weight in weights.items() if weight and name not in left_out}
-        if has_same_images and all(used.get(name) == 1 for name in peers):
-            return total
-        if has_same_images and (rest := _subtract_reduced_peers(total, peers, used)):
-            return rest
-        return _add_weighted_peers(local.record, peers, used)
+    def select_weights(left_out: Collection[str]) -> dict[str, float]:
+        return {name: weight for name, weight in weights.items() if weight and name not in left_out}
 
-    counted = {
-        name: (peer.record, weights[name] * peer.cap)
-        for name, peer in peers.items()
-        if weights[name]
-    }
-    left_out = find_harmful_peers(
-        _select_rows_for_judging(local, peers),
-        counted,
-        lambda names: sum_records(*names).make_ridge(penalty),
-    )
-    weighted = sum_records(*left_out)
+    @lru_cache(maxsize=2)
+    def make_plain_ridge(*left_out: str) -> Ridge:
+        return _sum_records(local.record, total, peers, select_weights(left_out)).make_ridge(
+            penalty
+        )
+
+    @lru_cache(maxsize=2)
+    def make_ridge(*left_out: str) -> RidgeProblem:
+        return add_own_part(make_plain_ridge(*left_out), local, peers, select_weights(left_out))
+
+    def judge(make: Callable[..., RidgeProblem], known: tuple[str, ...]) -> tuple[str, ...]:
+        counted = {
+            name: (peers[name].record, weight * peers[name].cap)
+            for name, weight in select_weights(known).items()
+        }
+        rows = _select_rows_for_judging(local, peers)
+        return known + find_harmful_peers(rows, counted, lambda names: make(*known, *names))
+
+    # An own part would hide a forger that takes away the whole gain, so the plain sum comes first.
+    left_out = judge(make_plain_ridge, ())
+    if isinstance(make_ridge(*left_out), SiteRidge):
+        left_out = judge(make_ridge, left_out)
+    ridge = make_ridge(*left_out)
     weights |= dict.fromkeys(left_out, 0.0)
-    ridge = weighted.make_ridge(penalty)
-    if weighted is total or (head := ridge.fit_head()) is None:
+    if ridge == shared or (solution := ridge.solve()) is None:
         return SiteHead(None, weights, patients)
     rows, is_fitted = local.select_evaluation_rows()
     temperature = None
-    if can_calibrate(rows):
+    # The shared head's temperature does not suit a head with an own part.
+    if can_calibrate(rows) or isinstance(ridge, SiteRidge):
         held_out = rows, compute_held_out_logits(ridge, rows, is_fitted)
-        temperature = calibrate_locally(head, local.validation, held_out)
-    return SiteHead(head, weights, patients, temperature, left_out)
+        temperature = calibrate_locally(solution.head, local.validation, held_out)
+    return SiteHead(solution.head, weights, patients, temperature, left_out)
+
+
+def add_own_part(
+    plain: Ridge,
+    local: LocalData,
+    peers: Mapping[str, PeerStatistics],
+    weights: Mapping[str, float],
+) -> RidgeProblem:
+    """Return the ridge of a common and an own part, or `plain` if the own part's share is 0.
+
+    Args:
+        plain: the ridge of the site's record and those of the peers with the positive `weights`
+    """
+    rows, is_fitted = local.select_evaluation_rows()
+    used = {name: peers[name] for name in weights}
+    sizes = (peer.cap * peer.record.count_images() / peer.sites for peer in used.values())
+    share = choose_share(local.record, max(sizes, default=0.0))
+    # An own part is tested on held-out patients, and needs the default penalty.
+    is_apart = not any(peer.includes_site for peer in used.values())
+    can_test = is_apart and has_enough_data_to_weight_peers(rows)
+    if not (share and can_test and plain.penalty.shrink is None):
+        return plain
+    terms = [
+        WeightedPeer(peer.record, weights[name] * peer.cap, peer.sites)
+        for name, peer in used.items()
+    ]
+    ridge = fit_own_part(plain, local.record, terms, share)
+    if ridge and rows.values is None:
+        return move_thresholds(ridge, rows, is_fitted, share)
+    return ridge or plain
+
+
+def _sum_records(
+    own: Record, total: Record, peers: Mapping[str, PeerStatistics], weights: Mapping[str, float]
+) -> Record:
+    """Add the records in `weights` to the site's own, or derive that sum from `total`."""
+    counts = own.counts + sum(peer.cap * peer.record.counts for peer in peers.values())
+    if any(peer.includes_site for peer in peers.values()):
+        counts = total.counts
+    has_same_images = np.allclose(counts, total.counts, rtol=0, atol=0.1)
+    if has_same_images and all(weights.get(name) == 1 for name in peers):
+        return total
+    if has_same_images and (rest := _subtract_reduced_peers(total, peers, weights)):
+        return rest
+    return _add_weighted_peers(own, peers, weights)
 
 
 def _subtract_reduced_peers(

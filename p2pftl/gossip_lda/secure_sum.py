@@ -205,6 +205,7 @@ def install_site_head_from_total(
         images = shared.estimator.statistics.site.images
         released = twin.ledger.mask_released_images(images) & (twin.name in members)
         others = shared.estimator.subtract_own_statistics(shared.total, released)
+        others = replace(others, sites=max(1, len({*members} - {twin.name})))
         return [{ALL_PEERS: replace(others, record=block)} for block in others.record.blocks]
 
     install_site_head(twin, now, rule, shared, list_peers)

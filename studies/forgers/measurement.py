@@ -20,7 +20,13 @@ from p2pftl.gossip_lda.checks import (
     cap_largest_site,
     validate_and_detect_poisoning,
 )
-from p2pftl.gossip_lda.heads import LocalData, PeerStatistics, fit_site_head, weigh_peers
+from p2pftl.gossip_lda.heads import (
+    LocalData,
+    PeerStatistics,
+    add_own_part,
+    fit_site_head,
+    weigh_peers,
+)
 from p2pftl.gossip_lda.record import FactorRecord, Record, RecordFormat, add_records
 from p2pftl.learning.lda.ridge import LinearHead, Penalty
 from p2pftl.learning.lda.site_rows import Labels, SiteRows
@@ -212,7 +218,11 @@ def _fit_heads(
         weights, _ = weigh_peers(local, total.make_ridge(Penalty()), peers)
         terms = [local.record, *(peer.record for peer in peers.values())]
         factors = [1.0, *(weights[one] * caps[one] for one in peers)]
-        unguarded = _solve(add_records(terms, factors))
+        plain = add_records(terms, factors).make_ridge(Penalty())
+        used = {one: weight for one, weight in weights.items() if weight}
+        solution = add_own_part(plain, local, peers, used).solve()
+        assert solution is not None
+        unguarded = solution.head
     return [_solve(local.record), unguarded, guarded], bool(site.left_out)
 
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
+from typing import ClassVar, Protocol
 
 import numpy as np
 
@@ -62,6 +63,20 @@ class Penalty:
     factor: float = 1.0
 
 
+class RidgeProblem(Protocol):
+    """The methods of `Ridge` that leave-one-patient-out scores need."""
+
+    @property
+    def holds_out_intercept(self) -> bool:
+        """Whether the intercept, too, is fitted without the held-out patient."""
+
+    def solve(self) -> RidgeSolution | None: ...
+
+    def whiten_embeddings(self, embeddings: Floats) -> Floats: ...
+
+    def whiten_differences(self, differences: Floats) -> Floats: ...
+
+
 @dataclass(frozen=True, eq=False)
 class Ridge:
     """A ridge regression that fits a linear head from summed class statistics.
@@ -81,6 +96,8 @@ class Ridge:
     penalty: Penalty
     variances: Floats | None = None
     digest: bytes = b""
+
+    holds_out_intercept: ClassVar[bool] = True
 
     @cached_property
     def cache_key(self) -> tuple[object, ...]:
@@ -139,6 +156,7 @@ class RidgeSolution:
         mean: mean embedding, [width]
         target_mean: mean target, [outputs]
         variances: variance of each feature, [width]
+        penalty: the diagonal that was added to S_xx, [width]
         counts: images of each class, [outputs]
         output_map: linear map from centred scores to outputs, [outputs, outputs]
         output_bias: outputs of the mean embedding, [outputs]
@@ -148,6 +166,7 @@ class RidgeSolution:
     mean: Floats
     target_mean: Floats
     variances: Floats
+    penalty: Floats
     counts: Floats
     output_map: Floats
     output_bias: Floats
@@ -218,7 +237,7 @@ def _try_solving(ridge: Ridge) -> RidgeSolution | None:
     return solution if is_finite else None
 
 
-@lru_cache(maxsize=2)  # a factor takes 19 MB at a width of 1,536
+@lru_cache(maxsize=3)  # a factor takes 19 MB at a width of 1,536
 def _factorise_and_solve(ridge: Ridge) -> tuple[RidgeSolution, Solver]:
     """Solve a ridge regression by Cholesky factorisation.
 
@@ -240,13 +259,15 @@ def _factorise_and_solve(ridge: Ridge) -> tuple[RidgeSolution, Solver]:
     # Add the penalty and solve.
     variances = scatter.diagonal / images
     strength, diagonal = _compute_penalty(ridge, variances, between_classes, mean, images)
-    solver = scatter.make_solver(strength * diagonal)
+    penalty = strength * diagonal
+    solver = scatter.make_solver(penalty)
     coefficients = solver.solve(cross)
     if ridge.classes == REGRESSION:
         output = np.eye(1), target_mean
     else:
         output = _map_scores_to_logits(cross.T @ coefficients, counts, images + strength)
-    return RidgeSolution(coefficients, mean, target_mean, variances, counts, *output), solver
+    solution = RidgeSolution(coefficients, mean, target_mean, variances, penalty, counts, *output)
+    return solution, solver
 
 
 def _centre_statistics(ridge: Ridge) -> tuple[Floats, DenseScatter | FactoredScatter, Floats]:

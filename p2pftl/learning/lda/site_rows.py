@@ -28,7 +28,7 @@ from p2pftl.learning.lda.key_slices import (
     with_logit_offsets,
 )
 from p2pftl.learning.lda.projection import Floats
-from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
+from p2pftl.learning.lda.ridge import LinearHead, Penalty, RidgeProblem
 from p2pftl.learning.privacy.ledger import RowMask
 
 Labels = npt.NDArray[np.int64]
@@ -218,7 +218,7 @@ class SiteRows:
 
 
 def compute_held_out_scores(
-    ridge: Ridge, rows: SiteRows, is_fitted: RowMask, weight: float = 1.0
+    ridge: RidgeProblem, rows: SiteRows, is_fitted: RowMask, weight: float = 1.0
 ) -> Floats:
     """Compute a ridge regression's leave-one-patient-out predictions in closed form.
 
@@ -260,12 +260,14 @@ def compute_held_out_scores(
             if weight * (counts[own].sum() + 0.5) < solution.counts.sum():  # other patients remain
                 weighted = np.concatenate((roots[own] * points)[:, fitted])
                 influence = _compute_influence(weighted, np.concatenate(own_errors[:, fitted]))
+                if not ridge.holds_out_intercept:
+                    influence[-1] = 0
                 scores[own] -= points[0] @ influence
     return scores
 
 
 def compute_held_out_logits(
-    ridge: Ridge, rows: SiteRows, is_fitted: RowMask, weight: float = 1.0
+    ridge: RidgeProblem, rows: SiteRows, is_fitted: RowMask, weight: float = 1.0
 ) -> Floats:
     """Compute a linear head's leave-one-patient-out logits in closed form.
 

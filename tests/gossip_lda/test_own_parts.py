@@ -1,0 +1,187 @@
+"""A site's head is a common part plus its own part, so that large peers cannot outvote it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pftl.core.intervals import compute_auroc
+from p2pftl.gossip_lda.heads import LocalData, PeerStatistics, SiteHead, add_own_part, fit_site_head
+from p2pftl.gossip_lda.own_parts import SiteRidge, WeightedPeer, fit_own_part
+from p2pftl.gossip_lda.record import DenseRecord, FactorRecord, Record, add_records
+from p2pftl.learning.lda.class_statistics import REGRESSION
+from p2pftl.learning.lda.projection import Floats
+from p2pftl.learning.lda.ridge import LinearHead, Penalty
+from p2pftl.learning.lda.site_rows import SiteRows, compute_held_out_scores
+
+WIDTH = 128
+AXES = np.linalg.qr(np.random.default_rng(0).normal(size=(WIDTH, 3)))[0].T
+ALL_TASKS = pytest.mark.parametrize("classes", [REGRESSION, 2, 3])
+
+
+def draw_rows(seed: int, count: int, classes: int = 2, sign: Floats = 3 * AXES[0]) -> SiteRows:
+    """Draw one image for each patient. The target moves the embedding along `sign`."""
+    generator = np.random.default_rng(seed)
+    labels = np.arange(count) % classes
+    values = generator.normal(size=(count, 1)) if classes == REGRESSION else None
+    targets = labels[:, None] - 0.5 if values is None else values
+    embeddings = generator.normal(size=(count, WIDTH)) + targets * sign
+    return SiteRows(embeddings, labels, np.arange(count), None, classes, values)
+
+
+def centre(rows: SiteRows) -> SiteRows:
+    values = None if rows.values is None else rows.values - rows.values.mean()
+    return replace(rows, embeddings=rows.embeddings - rows.embeddings.mean(0), values=values)
+
+
+def make_record(rows: SiteRows) -> FactorRecord:
+    return FactorRecord.from_rows((rows, rows.mask_usable_rows()))
+
+
+def make_local_data(rows: SiteRows) -> LocalData:
+    everyone = rows.mask_usable_rows()
+    return LocalData(rows, rows.select_rows(~everyone), everyone, make_record(rows))
+
+
+def join(own: SiteRows, *peers: Record | PeerStatistics) -> tuple[SiteHead, LinearHead]:
+    """Return the site's head and the shared head."""
+    statistics = [one if isinstance(one, PeerStatistics) else PeerStatistics(one) for one in peers]
+    records = [make_record(own), *(peer.record for peer in statistics)]
+    total = add_records(records, [1.0] * len(records))
+    named = {str(k): peer for k, peer in enumerate(statistics)}
+    shared = total.make_ridge(Penalty()).fit_head()
+    site = fit_site_head(make_local_data(own), total, named, Penalty())
+    return replace(site, head=site.head or shared), shared
+
+
+def measure_auroc(head: LinearHead, test: SiteRows) -> float:
+    margins = np.diff(test.apply_head(head))[:, 0]
+    return compute_auroc(margins[test.labels == 1], margins[test.labels == 0])
+
+
+@ALL_TASKS
+def test_head_minimises_the_loss_of_a_common_part_and_all_own_parts(classes: int) -> None:
+    sites = [centre(draw_rows(k, count, classes)) for k, count in enumerate((12, 60, 180))]
+    weights = [1.0, 0.3, 0.8]
+    share = 0.4
+    own, *peers = records = [*map(make_record, sites)]
+    plain = add_records(records, weights).make_ridge(Penalty())
+    ridge = fit_own_part(plain, own, [*map(WeightedPeer, peers, weights[1:])], share)
+    # Solve for u, o_0, o_1 and o_2 at once.
+    design = np.vstack(
+        [
+            np.kron(np.append(1, np.eye(3)[k]), weight**0.5 * rows.embeddings)
+            for k, (rows, weight) in enumerate(zip(sites, weights, strict=True))
+        ]
+    )
+    centred = (rows.targets - rows.targets.mean(0) for rows in sites)
+    targets = np.vstack([weight**0.5 * one for one, weight in zip(centred, weights, strict=True)])
+    penalty = np.kron([1 / (1 - share), *np.divide(weights, share)], plain.solve().penalty)
+    parts = np.linalg.solve(design.T @ design + np.diag(penalty), design.T @ targets)
+    common, own_part, *_ = np.split(parts, 4)
+    np.testing.assert_allclose(ridge.solve().coefficients, common + own_part, atol=1e-5)
+
+
+@ALL_TASKS
+def test_held_out_scores_equal_those_of_a_fit_without_the_patient(classes: int) -> None:
+    rows = replace(draw_rows(0, 24, classes), patients=np.arange(24) // 2)
+    rows = replace(rows, embeddings=rows.embeddings + 100)  # so far that it has its own intercept
+    peer = make_record(draw_rows(1, 120, classes))
+    plain = peer.make_ridge(Penalty())
+
+    def fit(own: SiteRows) -> SiteRidge:
+        return fit_own_part(plain, make_record(own), [WeightedPeer(peer, 1.0)], 0.5)
+
+    scores = compute_held_out_scores(fit(rows), rows, rows.mask_usable_rows())
+    solution = fit(rows).solve()
+    refitted = fit(rows.select_rows(rows.patients > 0)).solve()
+    if classes != REGRESSION:  # a classifier keeps its intercept
+        refitted = replace(solution, coefficients=refitted.coefficients)
+    expected = refitted.compute_scores(rows.embeddings[:2])
+    assert np.abs(solution.compute_scores(rows.embeddings[:2]) - expected).max() > 0.05
+    np.testing.assert_allclose(scores[:2], expected, atol=2e-3)
+
+
+def test_small_site_is_not_outvoted_by_unlike_peers_and_gains_from_alike_ones() -> None:
+    def measure_gains(likeness: float, strength: float, seed: int) -> list[float]:
+        own = draw_rows(seed, 11, sign=strength * AXES[0])
+        test = draw_rows(99, 400, sign=strength * AXES[0])
+        signs = [likeness * AXES[0] + (1 - likeness**2) ** 0.5 * AXES[k] for k in (1, 2)]
+        peers = [draw_rows(200 + k, 130, sign=strength * sign) for k, sign in enumerate(signs)]
+        site, shared = join(own, *map(make_record, peers))
+        alone = measure_auroc(join(own)[1], test)
+        return [measure_auroc(head, test) - alone for head in (site.head, shared)]
+
+    site, shared = np.mean([measure_gains(0.2, 4, seed) for seed in range(12)], 0)
+    assert shared < -0.08
+    assert site > -0.03
+    site, shared = np.mean([measure_gains(1, 2, seed) for seed in range(12)], 0)
+    assert site > max(0.1, shared - 0.01)
+
+
+def test_threshold_follows_the_scanner_of_a_small_site() -> None:
+    own, test = (draw_rows(seed, count) for seed, count in ((0, 20), (1, 400)))
+    own, test = (replace(one, embeddings=one.embeddings + 3 * AXES[0]) for one in (own, test))
+    site, shared = join(own, make_record(draw_rows(2, 400)))
+    accuracies = [
+        np.mean(test.apply_head(one).argmax(1) == test.labels) for one in (site.head, shared)
+    ]
+    assert accuracies[0] > 0.85 > 0.7 > accuracies[1]
+    assert site.temperature is not None
+
+
+@pytest.mark.parametrize(
+    ("own", "peers"),
+    [
+        (draw_rows(0, 30), [draw_rows(1, 50)]),
+        (draw_rows(0, 30, 3).select_rows(np.arange(30) % 3 < 2), [draw_rows(1, 300, 3)]),
+    ],
+    ids=["peer of similar size", "site lacks a class"],
+)
+def test_head_without_own_part_is_the_ridge_of_the_sum(
+    own: SiteRows, peers: list[SiteRows]
+) -> None:
+    records = [*map(make_record, peers)]
+    site, _ = join(own, *records)
+    total = add_records([make_record(own), *records], [1.0, *site.weights.values()])
+    expected = total.make_ridge(Penalty()).fit_head()
+    assert site.weights["0"] > 0.5
+    np.testing.assert_array_equal(np.append(*site.head), np.append(*expected))
+
+
+def test_small_site_learns_from_peers_that_have_one_class_each() -> None:
+    rows = draw_rows(1, 400, sign=2 * AXES[0])
+    peers = [make_record(rows.select_rows(rows.labels == label)) for label in (0, 1)]
+    site, shared = join(draw_rows(0, 8, sign=2 * AXES[0]), *peers)
+    test = draw_rows(99, 400, sign=2 * AXES[0])
+    assert measure_auroc(site.head, test) > measure_auroc(shared, test) - 0.02 > 0.8
+
+
+def test_secure_sum_counts_as_a_large_peer_only_if_its_sites_are_large() -> None:
+    local = make_local_data(draw_rows(0, 20))
+    factor = make_record(draw_rows(1, 200))
+    others = DenseRecord(factor.values, 2)
+    plain = add_records([local.record, others], [1.0, 1.0]).make_ridge(Penalty())
+
+    def fit(peer: PeerStatistics) -> Floats:
+        return add_own_part(plain, local, {"all": peer}, {"all": 1.0}).solve().coefficients
+
+    assert np.array_equal(fit(PeerStatistics(others, sites=10)), plain.solve().coefficients)
+    np.testing.assert_allclose(fit(PeerStatistics(others)), fit(PeerStatistics(factor)), atol=1e-4)
+    assert not np.allclose(fit(PeerStatistics(others)), plain.solve().coefficients, atol=1e-3)
+
+
+def test_forger_that_is_left_out_has_no_effect_on_a_small_site() -> None:
+    honest = make_record(draw_rows(1, 200))
+    rows = draw_rows(2, 400, sign=-3 * AXES[0])
+    forged = make_record(replace(rows, embeddings=1e3 * rows.embeddings))
+    attacked, _ = join(draw_rows(0, 40), honest, forged)
+    plain = add_records([make_record(draw_rows(0, 40)), honest], [1.0, attacked.weights["0"]])
+    local = make_local_data(draw_rows(0, 40))
+    peers = {"0": PeerStatistics(honest)}
+    expected = add_own_part(plain.make_ridge(Penalty()), local, peers, {"0": attacked.weights["0"]})
+    assert attacked.weights["1"] == 0
+    assert isinstance(expected, SiteRidge)
+    np.testing.assert_array_equal(np.append(*attacked.head), np.append(*expected.solve().head))
