@@ -1,0 +1,152 @@
+"""Make each site of a federation small in turn, and score its head; see `site_heads`.
+
+This file also runs with earlier versions of p2pftl, so it imports nothing from `benchmarks`.
+
+python benchmarks/site_head_trials.py FEATURES.npz
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+from scipy.special import log_softmax
+
+from p2pftl.core.intervals import compute_auroc
+from p2pftl.gossip_lda.heads import LocalData, PeerStatistics, fit_site_head
+from p2pftl.gossip_lda.record import FactorRecord, add_records
+from p2pftl.learning.lda.class_statistics import REGRESSION
+from p2pftl.learning.lda.ridge import LinearHead, Penalty
+from p2pftl.learning.lda.site_rows import Labels, SiteRows
+
+TRIALS = {"10": 36, "20": 9, "50": 9, "all": 9}  # by the number of patients, over all sites
+FURTHER_TRIALS = {"10": 12}
+MOST_PATIENTS = 0.7  # the share of a site's patients that may train
+SKEWED_TRIALS = 12
+SKEWED_SITES = 8
+ALPHA = 0.1
+UNLIKE_SCANNERS = ("GE-LightSpeed16", "Philips", "Siemens")
+
+
+class Trial(NamedTuple):
+    own: SiteRows
+    peers: list[FactorRecord]
+    test: SiteRows
+
+
+def make_record(rows: SiteRows) -> FactorRecord:
+    return FactorRecord.from_rows((rows, rows.mask_usable_rows()))
+
+
+def list_small_sites(
+    rows: SiteRows, sites: Labels, trials: Mapping[str, int]
+) -> Iterator[tuple[str, Trial]]:
+    """Yield trials in which one site trains on few patients, and is tested on its others."""
+    cohorts = [rows.select_rows(sites == name) for name in np.unique(sites)]
+    records = [*map(make_record, cohorts)]
+    generator = np.random.default_rng(1)
+    for size, count in trials.items():
+        for number in range(count):
+            k = number % len(cohorts)
+            cohort = cohorts[k]
+            patients = np.unique(cohort.patients)
+            limit = int(MOST_PATIENTS * len(patients))
+            kept = limit if size == "all" else min(limit, int(size))
+            while True:  # training alone needs all classes, and so does the test
+                drawn = generator.choice(patients, kept, replace=False)
+                is_drawn = np.isin(cohort.patients, drawn)
+                own = cohort.select_rows(is_drawn)
+                test = cohort.select_rows(~is_drawn)
+                if own.count_patients().all() and test.count_patients().all():
+                    break
+            yield f"{size} patients", Trial(own, records[:k] + records[k + 1 :], test)
+
+
+def list_skewed_sites(rows: SiteRows) -> Iterator[tuple[str, Trial]]:
+    """Yield trials with a Dirichlet split, which are tested on a third of all patients."""
+    generator = np.random.default_rng(1)
+    for _ in range(SKEWED_TRIALS):
+        shares = generator.dirichlet([ALPHA] * SKEWED_SITES, rows.classes)
+        sites = np.zeros_like(rows.labels)
+        for patient in np.unique(rows.patients):
+            is_own = rows.patients == patient
+            site = generator.choice(SKEWED_SITES, p=shares[rows.labels[is_own][0]])
+            sites[is_own] = site if patient % 3 else -1
+        names = generator.permutation(np.unique(sites[sites >= 0]))
+        own, *peers = (rows.select_rows(sites == name) for name in names)
+        test = rows.select_rows(sites < 0)
+        yield f"Dirichlet {ALPHA}", Trial(own, [*map(make_record, peers)], test)
+
+
+def score_head(head: LinearHead | None, temperature: float, test: SiteRows) -> float:
+    """Return the mean AUROC of the classes, or the R^2 of a regression, in percent."""
+    outputs = test.apply_head(head) / temperature
+    if test.values is not None:
+        return float(100 * (1 - np.square(outputs - test.values).mean() / test.values.var()))
+    scores = log_softmax(outputs, 1) if test.classes > 2 else outputs - outputs[:, ::-1]
+    aurocs = [
+        compute_auroc(scores[test.labels == k, k], scores[test.labels != k, k])
+        for k in range(test.classes)
+    ]
+    return float(100 * np.mean(aurocs))
+
+
+def run_trial(trial: Trial) -> tuple[float, float]:
+    """Return the site head's gain over training alone, and its CPU seconds."""
+    own = trial.own
+    everyone = own.mask_usable_rows()
+    local = LocalData(own, own.select_rows(~everyone), everyone, make_record(own))
+    total = add_records([local.record, *trial.peers], [1.0] * (1 + len(trial.peers)))
+    shared = total.make_ridge(Penalty()).fit_head()
+    peers = {str(k): PeerStatistics(record) for k, record in enumerate(trial.peers)}
+    start = time.process_time()
+    site = fit_site_head(local, total, peers, Penalty())
+    seconds = time.process_time() - start
+    joined = score_head(site.head or shared, site.temperature or 1.0, trial.test)
+    alone = score_head(local.record.make_ridge(Penalty()).fit_head(), 1.0, trial.test)
+    return joined - alone, seconds
+
+
+def list_cases(data: Mapping[str, Any]) -> dict[str, Iterator[tuple[str, Trial]]]:
+    def read_rows(name: str, classes: int) -> SiteRows:
+        embeddings, labels, patients = (data[f"{name}.{key}"] for key in ("x", "label", "patient"))
+        return SiteRows(embeddings, labels, patients, None, classes)
+
+    nodules = read_rows("lidc_nodules", 2)
+    radiographs = read_rows("covid_xray", 3)
+    scanners = data["lidc_nodules.scanner"]
+    vendors = np.unique(data["lidc_nodules.site"], return_inverse=True)[1]
+    sizes = np.log(data["lidc_nodules.diameter_mm"].astype(float))
+    low, high = np.quantile(sizes, (0.3, 0.7))
+    is_medium = (low < sizes) & (sizes < high)
+    labels = np.where(np.isin(scanners, UNLIKE_SCANNERS), is_medium, nodules.labels)
+    values = ((sizes - sizes.mean()) / sizes.std())[:, None]
+    diameters = replace(nodules, labels=0 * labels, classes=REGRESSION, values=values)
+    shifted = replace(diameters, values=values + vendors[:, None] / 2)
+    return {
+        "breast ultrasound": list_small_sites(
+            read_rows("breast_us", 2), data["breast_us.site"], TRIALS
+        ),
+        "nodules": list_small_sites(nodules, scanners, TRIALS),
+        "nodules, unlike labels": list_small_sites(
+            replace(nodules, labels=labels), scanners, TRIALS
+        ),
+        "three classes, random sites": list_small_sites(
+            radiographs, radiographs.patients % 4, FURTHER_TRIALS
+        ),
+        "diameter": list_small_sites(diameters, vendors, FURTHER_TRIALS),
+        "diameter, offsets by vendor": list_small_sites(shifted, vendors, FURTHER_TRIALS),
+        "two classes": list_skewed_sites(nodules),
+        "three classes": list_skewed_sites(radiographs),
+    }
+
+
+if __name__ == "__main__":
+    for case, trials in list_cases(np.load(sys.argv[1])).items():
+        for setting, trial in trials:
+            print(json.dumps([f"{case}, {setting}", *run_trial(trial)]), flush=True)
