@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -16,7 +17,8 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from examples.hospital.cohorts import STATIONS, write_cohort
+from benchmarks import tutorial_seeds
+from examples.hospital.cohorts import write_cohorts
 from examples.hospital.network import Address, end_process, wait_until
 from examples.hospital.pacs import BuiltInPacs
 from examples.hospital.scanners import SimulatedCt
@@ -30,8 +32,7 @@ from tests.support.cli.app import app
 from tests.support.hospital.archives import FakeArchive, serve_dimse
 from tests.support.hospital.nodes import find_free_port, p2pftl, read_fingerprint
 from tests.support.hospital.pacs_studies import make_series
-from tests.support.hub import require_hub_model
-from tests.support.project.markdown import blocks, commands
+from tests.support.project.markdown import blocks, commands, section
 
 pytestmark = pytest.mark.nightly
 
@@ -65,16 +66,25 @@ class Reader:
         return result.output
 
     def start_node(self, site: str, fingerprint: str, stack: ExitStack) -> subprocess.Popen[bytes]:
-        """Start a node on a terminal, and type the fingerprint and the consent to a seal."""
+        """Start a node on a terminal, and type the fingerprint and the consent to a seal.
+
+        The node prints to the file `output.txt` in its working folder.
+        """
         words = *self.find(site, "run lung.federation"), "--executor=local"
         command = [sys.executable, "-m", "p2pftl", *words]
         keyboard, terminal = os.openpty()
         for descriptor in (keyboard, terminal):
             stack.callback(os.close, descriptor)
         os.write(keyboard, f"{fingerprint}\nyes\n".encode())
-        node = subprocess.Popen(
-            command, cwd=self.folder / site, stdin=terminal, start_new_session=True
-        )
+        with (self.folder / site / "output.txt").open("wb") as output:
+            node = subprocess.Popen(
+                command,
+                cwd=self.folder / site,
+                stdin=terminal,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
         stack.callback(end_process, node)
         return node
 
@@ -87,9 +97,8 @@ def read_block(page: str, about: str) -> dict[str, object]:
 def make_sites(reader: Reader, *, is_private: bool) -> None:
     """Follow the tutorial until the organiser has the cards and the scenario."""
     scenario, north = read_block(TUTORIAL, "federation"), reader.folder / "north"
-    require_hub_model(scenario["model"]["use"])
+    write_cohorts(reader.folder)
     for site in SITES:
-        write_cohort(reader.folder / site / "ct", STATIONS[site], patients=60)
         if site == "south" and not is_private:
             reader.run(site, f"site init {site} *{NON_PRIVATE}")
         else:
@@ -100,14 +109,30 @@ def make_sites(reader: Reader, *, is_private: bool) -> None:
 
 
 def run_federation(reader: Reader) -> str:
-    """Run the federation that was just made, and return what south's prediction prints."""
+    """Run the federation that was just made, and return what west's prediction prints."""
     fingerprint = read_fingerprint(reader.result)
     for site in SITES[1:]:
         shutil.copy(reader.folder / "north/lung.federation", reader.folder / site)
     with ExitStack() as stack:
         nodes = [reader.start_node(site, fingerprint, stack) for site in SITES]
         assert [node.wait(300) for node in nodes] == [0, 0, 0]
-    return reader.run("south", "predict")
+    return reader.run("west", "predict")
+
+
+def mask_chance(line: str) -> str:
+    """Remove what differs between runs: intervals with their verdicts, numbers and alignment."""
+    return " ".join(re.sub(r"\d+", "0", line.partition(" (95 % CI")[0]).split())
+
+
+def check_output_of_west(output: str) -> None:
+    """Check that west's node prints the lines that the tutorial shows, and a gain."""
+    (block,) = (one for one in blocks(TUTORIAL) if "$ p2pftl run lung.federation" in one.text)
+    printed = [mask_chance(line) for line in output.splitlines()]
+    for shown in set(block.text.splitlines()[1:]) - {"..."}:
+        assert any(line.startswith(mask_chance(shown)) for line in printed), shown
+    assert "150 test images of 170 patients" in output
+    (gain,) = re.findall(r"gain over local training (\S+)", output)
+    assert float(gain) > 0
 
 
 def renew_and_propose(reader: Reader) -> None:
@@ -146,6 +171,7 @@ def test_three_hospital_tutorial_and_node_guide_run_with_differential_privacy(
     )
     reader.run("north", "federate lung.yaml")
     assert STAYS_AT_SITE in run_federation(reader)
+    check_output_of_west((tmp_path / "west/output.txt").read_text())
     assert "[Service]" in reader.run("south", "site service")
     assert reader.run("south", "site status").count("3/3") == 3
     reader.run("north", "federate --update lung.federation --remove")
@@ -160,6 +186,22 @@ def test_three_hospital_tutorial_and_node_guide_run_with_differential_privacy(
     reader.find("south", f"site init *{NON_PRIVATE}")  # the other test runs these two
     reader.find("north", "federate *privacy=null")
     assert not reader.unused
+
+
+def test_three_hospital_tutorial_shows_gains_that_its_scenario_gives(tmp_path: Path) -> None:
+    scenario = read_block(TUTORIAL, "federation")
+    assert scenario.items() >= tutorial_seeds.METHOD.items()
+    assert scenario["data"] == tutorial_seeds.SYNTHETIC_DATA
+    assert scenario["model"] == tutorial_seeds.SYNTHETIC_MODEL
+    consortium = tutorial_seeds.make_synthetic_consortium(tmp_path / "patients")
+    tables = section(TUTORIAL, "What each hospital gains")
+    for seed in consortium.seeds:
+        row = next(line for line in tables.splitlines() if line.startswith(f"| {seed} |"))
+        shown = [float(cell.split()[0]) for cell in row.strip("|").split("|")[2:]]
+        sites = tutorial_seeds.measure_seed(consortium, seed, tmp_path)
+        gains = [100 * sites[site]["difference"][0] for site in tutorial_seeds.SITES]
+        # One pair of a large site's test patients is worth up to half a point.
+        assert gains == pytest.approx(shown, abs=0.6)
 
 
 def test_pacs_setup_guide_runs_end_to_end(tmp_path: Path) -> None:
