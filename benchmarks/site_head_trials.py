@@ -7,8 +7,8 @@ python benchmarks/site_head_trials.py FEATURES.npz
 
 from __future__ import annotations
 
+import argparse
 import json
-import sys
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -146,7 +146,13 @@ def list_cases(data: Mapping[str, Any]) -> dict[str, Iterator[tuple[str, Trial]]
     }
 
 
-if __name__ == "__main__":
-    for case, trials in list_cases(np.load(sys.argv[1])).items():
+def main() -> None:
+    options = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    options.add_argument("features", help="the file that site_heads writes")
+    for case, trials in list_cases(np.load(options.parse_args().features)).items():
         for setting, trial in trials:
             print(json.dumps([f"{case}, {setting}", *run_trial(trial)]), flush=True)
+
+
+if __name__ == "__main__":
+    main()
