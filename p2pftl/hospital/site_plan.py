@@ -66,6 +66,7 @@ DATA_KEYS = ("path", "manifest", "boxes", "annotations")
 SIMULATED_DATA_KEYS = (
     "split",
     "left_out_sites",
+    "labelled_patients",
     "permuted_labels",
     "folds",
     "fold",

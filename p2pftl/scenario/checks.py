@@ -434,6 +434,9 @@ def _check_site_tests(scenario: Scenario, twins: Sequence[str]) -> Iterator[Conf
     elif data.fold > max(count, 1):
         fix = f"use 1 to {count}" if count else "set data.folds"
         yield Conflict("data.fold", f"this fold does not exist: there are {count} folds", fix)
+    if data.folds and data.labelled_patients:
+        problem = "a limited site is tested on all its other patients, so it cannot have folds"
+        yield Conflict("data.labelled_patients", problem, "use several seeds instead of folds")
     if scenario.evaluate.lead not in (
         "auto",
         "all",
@@ -450,11 +453,15 @@ def _check_twin_names(scenario: Scenario, twins: tuple[str, ...]) -> Iterator[Co
             problem = "the topology has no such twin"
             fix = _suggest_twin(name, twins)
             yield Conflict(("twins", name), problem, fix, codes.UNKNOWN_TWIN, key=True)
-    for name in scenario.uplink.twins:
-        if name not in twins:
-            problem = "the topology has no such twin"
-            fix = _suggest_twin(name, twins)
-            yield Conflict(("uplink", "twins", name), problem, fix, codes.UNKNOWN_TWIN, key=True)
+    for path, names in (
+        (("uplink", "twins"), scenario.uplink.twins),
+        (("data", "labelled_patients"), scenario.data.labelled_patients),
+    ):
+        for name in names:
+            if name not in twins:
+                problem = "the topology has no such twin"
+                fix = _suggest_twin(name, twins)
+                yield Conflict((*path, name), problem, fix, codes.UNKNOWN_TWIN, key=True)
     for index, name in enumerate(scenario.data.permuted_labels):
         if name not in twins:
             problem = f"the topology has no twin {name}"

@@ -45,6 +45,9 @@ class DataSection:
         fold: the fold that a single run tests, counted from 1. Sites are in alphabetical order
         left_out_sites: names of external test sites, which have patients but no twin. Every model
             is tested on these sites, and none is trained on them
+        labelled_patients: for a twin's name, the number of its patients that it may train and
+            validate on. They are drawn with `seed`, and all its other patients are tested. With
+            `privacy`, epsilon holds for the drawn patients as a cohort, and does not cover the draw
         permuted_labels: names of twins whose class numbers are reversed in their training,
             validation and test images. With two classes, this swaps the labels
         seed: random seed of the partition, the held-out patients and synthetic images. null uses
@@ -62,6 +65,7 @@ class DataSection:
     test: Fraction = 0.2
     validation: Fraction = 0.2
     left_out_sites: tuple[str, ...] = ()
+    labelled_patients: dict[str, Annotated[int, Ge(2)]] = field(default_factory=dict)
     permuted_labels: tuple[str, ...] = ()
     folds: Annotated[int, Interval(ge=0, le=1000)] | Literal["sites"] = 0
     fold: Annotated[int, Ge(1)] = 1

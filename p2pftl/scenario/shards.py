@@ -9,6 +9,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, Shard
+from p2pftl.data.holdout.labelled_patients import limit_labelled_patients
 from p2pftl.data.holdout.private_shards import draw_shards_independently
 from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.holdout.stated_places import separate_by_stated_place
@@ -63,6 +64,12 @@ def divide_among_twins(
     settings = tuple(scanners), data.split, data.test, data.validation, scenario.data_seed
     is_alone = scenario.treats_patients_alone and not catalogue.synthetic
     divide = draw_shards_independently if is_alone else split_into_shards
-    return make_twin_shards(
+    shards = make_twin_shards(
         data.source, catalogue, *settings, data.left_out_sites, data.test_fold, divide
     )
+    if data.labelled_patients:
+        of_twins = {name: shards[name] for name in scanners}
+        shards |= limit_labelled_patients(
+            of_twins, catalogue, data.labelled_patients, data.validation, scenario.data_seed
+        )
+    return shards

@@ -175,7 +175,7 @@ def _build_twin_shards(
         test_classes = []
         if sites.is_test_drawn_by_site:
             test_classes = [majority_label(sites.patients[key]) for key in sites.test[twin]]
-        held_out = _draw_validation_patients(own, validation, test_classes, shortfall, seed, twin)
+        held_out = choose_validation_patients(own, validation, test_classes, shortfall, seed, twin)
         shards[twin] = Shard(
             _collect_samples(own, own.keys() - set(held_out), sites.rank),
             _collect_samples(own, held_out, sites.rank),
@@ -284,7 +284,7 @@ def _draw_test_patients(
     return draw_test_patients(sites, fraction)
 
 
-def _draw_validation_patients(
+def choose_validation_patients(
     patients: Patients,
     fraction: float,
     test_classes: Sequence[int],

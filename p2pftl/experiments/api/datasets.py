@@ -25,6 +25,7 @@ _SPLIT_KEYS = (
     "test",
     "validation",
     "left_out_sites",
+    "labelled_patients",
     "permuted_labels",
     "seed",
     "folds",
