@@ -450,9 +450,12 @@ def _prepare_run_scenario(scenario: Scenario, file: Path, settings: Sequence[str
     """
     has_models = "models" in apply_overrides(read_document(file), settings).value
     models = scenario.models if has_models else "none"
+    # A limited site is compared with training alone. A closed-form classifier always does that.
+    is_closed_form = scenario.knowledge and scenario.knowledge.has_closed_form_head
+    lacks_local = scenario.exchanges_models and not (is_closed_form and scenario.task.is_classifier)
     return replace(
         pin_pretrained_model(scenario),
-        local_baseline=False,
+        local_baseline=lacks_local and bool(scenario.data.labelled_patients),
         transfer_baseline=False,
         variants={},
         seeds=(),

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from operator import attrgetter, itemgetter
 from statistics import fmean
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -128,6 +129,8 @@ class RunResult:
         unit: unit that is scored and that `test_images` counts, such as "image" or "study"
         fold_values: the `values` of each fold of a cross-validation; otherwise empty
         headline: the metric of the run's headline
+        benefit: each site's scores with and without the others, as in summary.json
+        labelled_patients: number of each twin's training and validation patients
     """
 
     variant: str
@@ -155,6 +158,8 @@ class RunResult:
     unit: str = "image"
     fold_values: Mapping[str, Sequence[float | None]] = field(default_factory=dict)
     headline: Metric | None = None
+    benefit: Mapping[str, Any] = field(default_factory=dict)
+    labelled_patients: Mapping[str, int] = field(default_factory=dict)
     _known: dict[object, Estimate | None] = field(default_factory=dict, init=False, compare=False)
 
     @property
@@ -283,6 +288,8 @@ def collect_run_result(
         confounding=record.confounding,
         site_score_sums=summary.get("evaluation", {}).get("site_score_sums", {}),
         group=facts.split_unit,
+        benefit=record.benefit,
+        labelled_patients={name: twin.patients or 0 for name, twin in facts.twins.items()},
     )
     if recorded := read_predictions(record, confusions):
         result = replace(

@@ -29,12 +29,15 @@ class VariantCurves:
     Attributes:
         curves: colour index, name, and points (x, mean, low, high)
         band_label: legend label of the band between low and high
+        is_gain: whether y is a gain and x a number of patients. The chart then marks 0, has a
+            logarithmic x axis, and shows the intervals as bars, since a curve may be one point
     """
 
     curves: Sequence[tuple[int, str, Sequence[Sequence[float]]]]
     x_label: str
     y_label: str
     band_label: str = RANGE_BAND
+    is_gain: bool = False
 
     @property
     def size(self) -> tuple[float, float]:
@@ -48,7 +51,7 @@ class VariantCurves:
                 yield name, *point
 
     def draw(self, axes: Axes) -> None:
-        from matplotlib.ticker import MaxNLocator
+        from matplotlib.ticker import LogLocator, MaxNLocator
 
         for index, name, points in self.curves:
             xs, means, lows, highs = zip(*points, strict=True)
@@ -62,14 +65,22 @@ class VariantCurves:
                 continue
             marker = MARKERS[index % len(MARKERS)] if len(xs) <= MAX_MARKERS else ""
             axes.plot(xs, means, marker=marker, ms=2.5, **style)
-            axes.fill_between(xs, lows, highs, color=colour, alpha=0.13, lw=0)
+            if self.is_gain:
+                axes.vlines(xs, lows, highs, color=colour, alpha=0.2, lw=3)
+            else:
+                axes.fill_between(xs, lows, highs, color=colour, alpha=0.13, lw=0)
         every_point = [point for *_, points in self.curves for point in points]
         every_x = [x for x, *_ in every_point]
         if any(low < high for *_, low, high in every_point):
             axes.fill([], [], color=GREY, alpha=0.2, lw=0, label=self.band_label)
         axes.set(xlabel=self.x_label, ylabel=textwrap.fill(self.y_label, 28))
         axes.grid(axis="y")
-        if self.x_label == ROUND_AXIS:
+        if self.is_gain:
+            axes.axhline(0, color=GREY, lw=0.8)
+            axes.set_xscale("log", subs=[])
+            axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+            axes.xaxis.set_major_formatter("{x:g}")
+        elif self.x_label == ROUND_AXIS:
             axes.xaxis.set_major_locator(
                 MaxNLocator(7, steps=[1, 2, 5, 10], integer=True, min_n_ticks=1)
             )

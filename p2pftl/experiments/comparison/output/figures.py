@@ -20,6 +20,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.terminal_text import escape_control_characters
 from p2pftl.experiments.comparison.analysis.run_results import RoundScore, RunResult
+from p2pftl.experiments.comparison.analysis.site_gains import list_site_gains
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.grid_points import format_grid_point
 from p2pftl.experiments.comparison.output.charts import (
@@ -53,6 +54,7 @@ class ComparisonCharts(NamedTuple):
 
     means: Figure | None
     grid: Figure | None
+    gains: Figure | None
     curves: dict[str, Figure]
     matrices: dict[str, Figure]
 
@@ -71,6 +73,7 @@ def build_charts(results: ComparisonResults, metric: str) -> ComparisonCharts:
     return ComparisonCharts(
         Figure(f"{label} of each variant", VariantMeans(rows, label)) if rows else None,
         _build_number_axis_figure(results),
+        _build_gain_figure(results),
         {
             name: Figure(f"{chart.y_label} by {chart.x_label}", chart)
             for name, chart in _list_learning_curves(results, metric)
@@ -113,7 +116,11 @@ def format_charts_json(results: ComparisonResults, metric: str) -> str:
         notes.append(str(results.selected_twins))
     unequal = ["* unequal conditions"] if results.unequal_variants else []
     charts = build_charts(results, metric)
-    first = (f"{results.headline_metric.key}_by_variant", charts.means), ("grid", charts.grid)
+    first = (
+        (f"{results.headline_metric.key}_by_variant", charts.means),
+        ("grid", charts.grid),
+        ("gain_by_patients", charts.gains),
+    )
     entries = [
         {
             "name": make_file_name(name),
@@ -209,6 +216,29 @@ def _build_number_axis_figure(results: ComparisonResults) -> Figure | None:
     curves = [(index, name, sorted(line)) for index, (name, line) in enumerate(lines.items())]
     label = f"Test {results.headline_metric.title}"
     return Figure(f"{label} by {keys[-1]}", VariantCurves(curves, keys[-1], label, INTERVAL_BAND))
+
+
+def _build_gain_figure(results: ComparisonResults) -> Figure | None:
+    """Chart each site's gain over training alone against its number of labelled patients.
+
+    A site gets a line for each combination of the axes that limit no site. Returns None if no
+    site is limited.
+    """
+    gains = list_site_gains(results)
+    if not gains:
+        return None
+    lines: dict[str, list[Point]] = {}
+    for one in gains:
+        others = [axis for axis in one.variant.grid_point if "labelled_patients" not in axis[0]]
+        setting = format_grid_point(others) if one.variant.grid_point else one.variant.name
+        mean = fmean(one.gains)
+        line = lines.setdefault(f"{one.site}, {setting}" if setting else one.site, [])
+        line.append((one.patients, mean, *(one.interval or (mean, mean))))
+    curves = [(index, name, sorted(line)) for index, (name, line) in enumerate(lines.items())]
+    x_label = results.replace_patient_noun("labelled patients of the site")
+    y_label = f"Gain in {gains[0].metric.title}"
+    chart = VariantCurves(curves[:MAX_CURVES], x_label, y_label, INTERVAL_BAND, is_gain=True)
+    return Figure(f"{y_label} over training alone", chart)
 
 
 def _list_confusion_matrices(results: ComparisonResults) -> Iterator[tuple[str, Figure]]:

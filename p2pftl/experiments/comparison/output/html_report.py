@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from p2pftl.experiments.comparison.analysis.gap import describe_gap_to_pooled, describe_interval
+from p2pftl.experiments.comparison.analysis.site_gains import list_site_gains
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.output import figures, tables
 from p2pftl.experiments.comparison.tuning import TrialResult
@@ -63,6 +64,7 @@ def render_comparison_page(results: ComparisonResults, info: ComparisonInfo) -> 
         gaps=results.compute_closed_gap_fractions(),
         describe_gap_to_pooled=describe_gap_to_pooled,
         describe_interval=describe_interval,
+        site_gains=list_site_gains(results),
         charts=charts,
         curves=curves[:MAX_CURVE_CHARTS],
         matrices=list(charts.matrices.values())[:MAX_MATRICES],

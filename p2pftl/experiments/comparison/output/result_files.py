@@ -13,6 +13,7 @@ from p2pftl.core.findings import format_findings
 from p2pftl.core.metrics import HEADLINE_SIZE
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.experiments.comparison.analysis.gap import describe_gap_to_pooled
+from p2pftl.experiments.comparison.analysis.site_gains import list_site_gains
 from p2pftl.experiments.comparison.analysis.statistics import Interval
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.output import figures, tables
@@ -71,6 +72,9 @@ def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Ite
     for key in results.headline_keys[1:]:
         yield f"{results.metrics[key].title} ({results.describe_scope(key)})"
         yield from _indent(tables.build_metric_table(results, key))
+    if limited := [gain for gain in list_site_gains(results) if gain.is_limited]:
+        yield f"gain in {limited[0].metric.title} over training alone: mean [95 % interval]"
+        yield from _indent(tables.build_gain_table(results, limited))
     if results.unequal_variants:
         yield "* not under the same conditions as the baseline: see Fairness checks in the report"
     yield from (
@@ -178,6 +182,12 @@ def _list_paper_tables(results: ComparisonResults) -> Iterator[tuple[str, Table]
         title = f"Test {metric.title}{'' if metric.higher_is_better else ' (lower is better)'}"
         title += f" ({results.describe_scope(key)})"
         yield key, add_caption(tables.build_metric_table(results, key), title, key)
+    if gains := list_site_gains(results):
+        caption = (
+            f"Gain in test {gains[0].metric.title} over training alone, at each site. In brackets:"
+            f" 95 % interval over seeds and test {results.replace_patient_noun('patients')}."
+        )
+        yield "gain", replace(tables.build_gain_table(results, gains), caption=caption)
 
 
 def _name_limits(pattern: str, interval: Interval | None) -> dict[str, object]:

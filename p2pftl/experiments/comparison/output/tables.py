@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
+from statistics import fmean
 
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.experiments.comparison.analysis.run_results import COSTS, SITE_AUROC, RunResult
+from p2pftl.experiments.comparison.analysis.site_gains import SiteGain
 from p2pftl.experiments.comparison.analysis.statistics import (
     Interval,
     PairedTestResult,
@@ -106,6 +108,27 @@ def build_grid_table(results: ComparisonResults) -> Table:
         for first in product(*(values for _, values in axes))
     ]
     return Table([*dict(axes), *(f">{last_key} {value}" for value in last_values)], lines)
+
+
+def build_gain_table(results: ComparisonResults, gains: Sequence[SiteGain]) -> Table:
+    """Tabulate the sites' scores alone and in the federation, with their gains."""
+    lines = [
+        [
+            one.site,
+            one.patients,
+            one.variant.name,
+            len(one.gains),
+            one.alone,
+            one.joined,
+            _make_cell(fmean(one.gains), one.interval, "+.3f"),
+            _make_cell(min(one.gains), None, "+.3f"),
+        ]
+        for one in gains
+    ]
+    size = results.replace_patient_noun(">patients")
+    return Table(
+        ("site", size, "variant", ">seeds", ">alone", ">joined", ">gain", ">worst seed"), lines
+    )
 
 
 def build_target_table(results: ComparisonResults, key: str, target: float | None) -> Table:
