@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -60,7 +60,7 @@ class CrossValidation:
 
     file: Path
     out: Path
-    folds: int
+    folds: int | Literal["sites"]
     variant: str
     settings: tuple[str, ...] = ()
 
@@ -81,7 +81,7 @@ class CrossValidation:
         compare_variants(experiment, self.file.parent, self.folder)
         return [self._read_repetition(seed) for seed in seeds]
 
-    def with_setting(self, key: str, value: float) -> CrossValidation:
+    def with_setting(self, key: str, value: float | str) -> CrossValidation:
         """Return a copy that also overrides `key`."""
         return replace(self, settings=(*self.settings, f"{key}={value}"))
 
@@ -90,12 +90,17 @@ class CrossValidation:
 
         def score(value: float) -> float:
             (result,) = self.with_setting(grid.key, value).run(1)
-            return _estimate([result], SITE_AUROC).mean
+            return estimate_repetitions([result], SITE_AUROC).mean
 
         return grid.search(score)
 
     def list_runs(self, seed: int) -> list[Path]:
-        return [self.folder / self.variant / f"seed-{seed}-fold-{k + 1}" for k in range(self.folds)]
+        count = len(self._list_sites()) if self.folds == "sites" else self.folds
+        return [self.folder / self.variant / f"seed-{seed}-fold-{k + 1}" for k in range(count)]
+
+    def _list_sites(self) -> Sequence[str]:
+        scenario = load_scenario(self.file)
+        return scenario.topology.build(scenario.seed).names
 
     def _read_repetition(self, seed: int) -> RunResult:
         runs = map(load_run, self.list_runs(seed))
@@ -190,7 +195,7 @@ def compare_predictions(
     """
     scores = {name: _score_at_sites(own) for name, own in methods.items()}
     for metric in (SITE_AUROC, "auroc"):
-        estimates = {name: _estimate(own, metric) for name, own in methods.items()}
+        estimates = {name: estimate_repetitions(own, metric) for name, own in methods.items()}
         for name, entry in compare_estimates(estimates, BASELINE).items():
             scores[name][metric] = {"seeds": estimates[name].values.tolist(), **entry}
     return scores
@@ -209,11 +214,15 @@ def _score_at_sites(repetitions: Sequence[RunResult]) -> dict[str, Any]:
             [repetition.estimate_metric(SITE_AUROC, site) for repetition in used]
         ):
             sites[site] = [auroc.value, len({*first.patients[first.sites == site]})]
-    means = {metric: {"mean": list_interval(_estimate(used, metric))} for metric in CLASS_METRICS}
+    means = {
+        metric: {"mean": list_interval(estimate_repetitions(used, metric))}
+        for metric in CLASS_METRICS
+    }
     return {**means, "sites": sites}
 
 
-def _estimate(repetitions: Sequence[RunResult], metric: str) -> SeedEstimate:
+def estimate_repetitions(repetitions: Sequence[RunResult], metric: str) -> SeedEstimate:
+    """Return the mean of a metric over the repetitions, with its uncertainty over patients."""
     estimates = tuple(
         filter(None, (repetition.estimate_metric(metric) for repetition in repetitions))
     )

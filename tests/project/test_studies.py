@@ -25,6 +25,7 @@ from p2pftl.reporting.results.evaluation.prediction_set import (
 from studies import pages
 from studies.__main__ import main
 from studies.grid import LEARNING_RATES, SHRINKAGES, Grid
+from studies.joining.countries import summarize_gains
 from studies.layout import format_difference
 from studies.measure import copy_scenarios, run_experiment, run_variant, summarize_experiment
 from studies.privacy.folds import estimate_site_auroc
@@ -262,6 +263,7 @@ def test_grid_grows_until_best_value_has_no_untried_neighbour(
         ("scanner-twins", 8),
         ("two-stage", 5),
         ("universal", 2),
+        ("joining", 3),
         ("faults", 1),
         ("defences", 3),
         ("radiographs", 4),
@@ -327,6 +329,26 @@ def test_new_site_experiment_results_support_documented_conclusions() -> None:
         assert aurocs["local-0.9"] > max(aurocs["local-0.6"], aurocs["local-0.97"])
     assert unlike["chosen"] >= max(unlike["shared"], unlike["local-0.9"]) - 0.01
     assert [case["warns"] for case in results["confounded"].values()] == [False] + [True] * 5
+
+
+@pytest.mark.nightly
+def test_three_countries_results_support_documented_conclusions() -> None:
+    results = read_results("joining")
+    for size in (10, 20):
+        methods = results[f"{size} patients"]
+        assert methods["gossip"]["gain"][1] > 0
+        assert methods["fedavg"]["gain"][0] > methods["gossip"]["gain"][0]
+        assert methods["private"]["gain"][1] < 0
+    assert results["members"]["gossip"]["site_auroc"]["verdict"] == "undecided"
+    assert results["unseen"]["private"]["site_auroc"]["verdict"] == "worse"
+
+
+def test_gain_of_small_site_is_paired_by_site_and_draw() -> None:
+    local = {("b", 1): 0.5, ("a", 2): 0.6, ("a", 1): 0.7}
+    found = summarize_gains({("a", 1): 0.6, ("a", 2): 0.9, ("b", 1): 0.9}, local)
+    assert found["trials"] == pytest.approx([-0.1, 0.3, 0.4])
+    assert found["sites"] == pytest.approx({"a": 0.1, "b": 0.4})
+    assert found["gain"][0] == pytest.approx(0.2)
 
 
 def _check_privacy_figures(results: Results) -> None:

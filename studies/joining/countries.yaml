@@ -1,0 +1,38 @@
+# Benign or malignant breast lesions on ultrasound, from Egypt, Poland and Spain.
+name: joining-countries
+rounds: 1
+topology: {use: complete, names: [cairo, poland, spain]}
+data:
+  use: images
+  manifest: ../data/breast_us/manifest.csv
+  size: 112
+  split: site
+  validation: 0.1
+  broken: skip   # one image occurs twice
+model: {use: timm/resnet18.a1_in1k, size: 112, embedding: stages}
+method: gossip_lda
+
+# The study tunes knowledge.shrink for local, training.lr for FedAvg, and cloud.after for
+# clustered FL.
+variants:
+  local: {method: local, knowledge: {use: lda}}
+  fedavg: &head
+    method: fedavg
+    knowledge: null
+    rounds: 200
+    training: {loss: balanced, batch: 64}
+    evaluate: {every: 3}
+    stop: {metric: loss, patience: 3, min_delta: 0.001}
+  clustered:
+    <<: *head
+    method: clustered
+    cloud: {use: clustered, gamma: 0}   # the default test for noise would prevent every split
+  pooled: {method: pooled, knowledge: {use: lda}}
+  gossip: {}
+  # A private run refuses the duplicate, so the study writes a table without it. Such a run also
+  # divides the patients differently, and therefore has a local baseline of its own.
+  private:
+    data: &alone {path: ../data/breast_us, manifest: ../countries.csv, per_patient: true}
+    privacy: {epsilon: 3, public: ../countries.safetensors}
+    secure_aggregation: {k: 3}
+  private-local: {data: *alone, method: local, knowledge: {use: lda}}
