@@ -4,6 +4,7 @@ import sys
 
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.operating_system import check_operating_system
+from p2pftl.core.utils.terminal_text import print_text
 
 
 def main() -> None:
@@ -12,7 +13,7 @@ def main() -> None:
         check_operating_system()
         from p2pftl.cli.main import main as run_command_line
     except UsageError as error:
-        print(error, file=sys.stderr)
+        print_text(str(error), sys.stderr)
         sys.exit(2)
     except KeyboardInterrupt:
         sys.exit(130)
