@@ -32,8 +32,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from p2pftl.gossip_lda.record import FactorRecord, Record, add_records
-from p2pftl.learning.lda.class_statistics import REGRESSION
+from p2pftl.core.params import Vector
+from p2pftl.gossip_lda.record import FactorRecord, Record
+from p2pftl.learning.lda.class_statistics import REGRESSION, pack_statistics
 from p2pftl.learning.lda.factor import Factor, compute_factor
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.lda.ridge import Ridge, RidgeSolution
@@ -124,18 +125,14 @@ def fit_own_part(
     pooled = plain.solve()
     if pooled is None:
         return None
-    # Fit the common part.
+    # Fit the common part. The mean of several sites' own parts varies less than one of them.
+    variances = [share * _measure_balance(peer.record) / peer.sites for peer in peers]
     try:
-        damped = [_damp(own, share, pooled)]
-        for peer in peers:
-            # The mean of several sites' own parts varies less than one of them.
-            variance = share * _measure_balance(peer.record) / peer.sites
-            damped.append(_damp(peer.record, variance, pooled))
+        statistics = _add_damped([WeightedPeer(own, 1.0), *peers], [share, *variances], pooled)
     except np.linalg.LinAlgError:
         return None
-    total = add_records(damped, [1.0, *(peer.weight for peer in peers)])
     penalty = replace(plain.penalty, factor=plain.penalty.factor / (1 - share))
-    ridge = total.make_ridge(penalty, pooled.variances)
+    ridge = Ridge(statistics, own.classes, penalty, pooled.variances)
     common = ridge.solve()
     if common is None:
         return None
@@ -149,7 +146,7 @@ def fit_own_part(
     mean, own_target = np.split(_compute_mean(own.factor), [len(own_penalty)])
     if own.classes != REGRESSION:
         own_target = own.counts.astype(np.float64) / images
-    kept = _damp_distance(mean - pooled.mean, images, own_penalty)
+    kept = _damp_distance(mean - pooled.mean, images, 1 / own_penalty)
     target_mean = kept * common.compute_scores(mean) + (1 - kept) * own_target
     # Damping hides how well the classes separate, so the plain sum converts scores to logits.
     solution = replace(
@@ -212,39 +209,57 @@ def _centre_rows(factor: Factor) -> Floats:
     return np.hstack((rows, targets))
 
 
-def _damp_distance(offset: Floats, images: float, penalty: Floats) -> float:
+def _damp_distance(offset: Floats, images: float, prior: Floats) -> float:
     """Return the factor on the scatter of the row sqrt(`images`) `offset` [width]."""
-    return float(1 / (1 + images * np.sum(offset**2 / penalty)))
+    return float(1 / (1 + images * np.sum(offset**2 * prior)))
 
 
-def _damp(record: Record, variance: float, pooled: RidgeSolution) -> Record:
-    """Return the statistics that a record gives to the common part, if t_k is `variance`."""
+def _add_damped(
+    sites: Sequence[WeightedPeer], variances: Sequence[float], pooled: RidgeSolution
+) -> Vector:
+    """Return the class statistics of the weighted sum of the damped records, given each t_k."""
+    factors = [_factorise(site.record) for site in sites]
+    centre = np.append(pooled.mean, pooled.target_mean)[: factors[0].width]
+    counts = np.zeros(len(factors[0].counts))
+    sums = np.zeros(factors[0].means.shape)  # of the differences from the centre
+    stacked = []
+    for site, factor, variance in zip(sites, factors, variances, strict=True):
+        rows, own_sums = _damp(factor, variance / pooled.penalty, centre)
+        counts += site.weight * factor.counts.astype(np.float64)
+        sums += site.weight * own_sums
+        stacked.append((site.weight**0.5 * rows).astype(np.float32))
+    # The statistics are stored in single precision, which is also twice as fast.
+    rows = np.vstack(stacked)
+    shift = np.outer(sums.sum(0) + counts.sum() / 2 * centre, centre)
+    products = rows.T @ rows + shift + shift.T
+    return pack_statistics((sums + np.outer(counts, centre), products, counts))
+
+
+def _factorise(record: Record) -> Factor:
+    if isinstance(record, FactorRecord):
+        return record.factor
+    return compute_factor(record.unpack_moments(), len(record.values))
+
+
+def _damp(factor: Factor, prior: Floats, centre: Floats) -> tuple[Floats, Floats]:
+    """Damp a record by an own part whose coefficients have the variances `prior` [width].
+
+    Returns:
+        Rows R such that R^T R is the damped scatter around `centre`, and the damped sum of each
+        class's differences from it.
+    """
     from scipy.linalg import cholesky, solve_triangular
 
-    if not variance:
-        return record
-    if isinstance(record, FactorRecord):
-        factor = record.factor
-    else:
-        factor = compute_factor(record.unpack_moments(), len(record.values))
-    penalty = pooled.penalty / variance
-    width = len(penalty)
+    width = len(prior)
     counts = factor.counts.astype(np.float64)
     table = _centre_rows(factor)
-    scaled = table[:, :width] / np.sqrt(penalty)
+    scaled = table[:, :width] * np.sqrt(prior)
     lower = cholesky(np.eye(len(table)) + scaled @ scaled.T, lower=True, check_finite=False)
     table = solve_triangular(lower, table, lower=True, check_finite=False)
     rows, targets = np.hsplit(table, [factor.width])
-    # Move the site's mean towards the centre. A further row gives the distance its damped scatter.
-    centre = np.append(pooled.mean, pooled.target_mean)[: factor.width]
     offset = _compute_mean(factor) - centre
-    kept = _damp_distance(offset[:width], counts.sum(), penalty)
-    means = (centre + kept * offset)[None]
-    offset_row = np.sqrt(counts.sum() * kept * (1 - kept)) * offset
+    kept = _damp_distance(offset[:width], counts.sum(), prior)
+    sums = np.outer(counts, kept * offset)
     if len(counts) != REGRESSION:
-        # Split the scatter into the class means and the rest, (I - B B^T)^1/2 R.
-        means = means + targets.T @ rows / counts[:, None]
-        basis, values, _ = np.linalg.svd(targets / np.sqrt(counts), full_matrices=False)
-        rows = rows - basis * (1 - np.sqrt(1 - values.clip(max=1) ** 2)) @ (basis.T @ rows)
-    damped = Factor.from_rows(counts, means, np.vstack((rows, offset_row)))
-    return FactorRecord((damped,), record.classes)
+        sums += targets.T @ rows
+    return np.vstack((rows, np.sqrt(counts.sum() * kept) * offset)), sums

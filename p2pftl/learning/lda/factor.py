@@ -14,7 +14,7 @@ Reference: Hammarling, Higham and Lucas 2007, https://doi.org/10.1007/978-3-540-
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
@@ -53,14 +53,6 @@ class Factor:
         exponents = np.zeros(means.shape[1], np.int8)
         pivots = np.zeros(0, np.uint32)
         return Factor(counts.astype(np.float32), means, exponents, pivots, np.zeros(0))
-
-    @staticmethod
-    def from_rows(counts: Floats, means: Floats, rows: Floats) -> Factor:
-        """Return statistics whose scatter within classes is R^T R, for the `rows` R [r, width]."""
-        upper = np.asarray(np.linalg.qr(rows, mode="r"))
-        pivots = np.arange(len(upper), dtype=np.uint32)
-        entries = upper[mask_upper(*upper.shape)]
-        return replace(Factor.without_scatter(counts, means), pivots=pivots, entries=entries)
 
     @property
     def rank(self) -> int:
