@@ -214,7 +214,7 @@ def add_own_part(
     if not (share and can_test and plain.penalty.shrink is None):
         return plain
     terms = [
-        WeightedPeer(peer.record, weights[name] * peer.cap, peer.sites)
+        WeightedPeer(peer.record, weights[name] * peer.cap, peer.cap / peer.sites)
         for name, peer in used.items()
     ]
     ridge = fit_own_part(plain, local.record, terms, share)

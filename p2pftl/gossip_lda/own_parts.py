@@ -48,11 +48,16 @@ LARGE_PEER = 2.0  # the least ratio of a peer's images to the site's for which t
 
 @dataclass(frozen=True, eq=False)
 class WeightedPeer:
-    """The `record` of one peer, or the secure sum of several `sites`, with its `weight`."""
+    """The `record` of one peer, or the secure sum of several, with its `weight`.
+
+    Attributes:
+        size: the number of images of one site, as a fraction of those in the record. It is below 1
+            for a sum of several sites, and for a site whose weight is capped.
+    """
 
     record: Record
     weight: float
-    sites: int = 1
+    size: float = 1.0
 
 
 @dataclass(frozen=True, eq=False)
@@ -125,8 +130,8 @@ def fit_own_part(
     pooled = plain.solve()
     if pooled is None:
         return None
-    # Fit the common part. The mean of several sites' own parts varies less than one of them.
-    variances = [share * _measure_balance(peer.record) / peer.sites for peer in peers]
+    # Fit the common part. A record is damped as much as a site of its `size` would be.
+    variances = [share * _measure_balance(peer.record) * peer.size for peer in peers]
     try:
         statistics = _add_damped([WeightedPeer(own, 1.0), *peers], [share, *variances], pooled)
     except np.linalg.LinAlgError:

@@ -173,6 +173,17 @@ def test_secure_sum_counts_as_a_large_peer_only_if_its_sites_are_large() -> None
     assert not np.allclose(fit(PeerStatistics(others)), plain.solve().coefficients, atol=1e-3)
 
 
+def test_capped_peer_counts_like_a_peer_with_as_few_images() -> None:
+    local = make_local_data(draw_rows(0, 12))
+    rows = draw_rows(1, 60)
+    small = PeerStatistics(make_record(rows))
+    capped = PeerStatistics(make_record(replace(rows, weights=np.full(60, 50.0))), cap=1 / 50)
+    plain = add_records([local.record, small.record], [1.0, 1.0]).make_ridge(Penalty())
+    first, second = (add_own_part(plain, local, {"a": one}, {"a": 1.0}) for one in (small, capped))
+    assert isinstance(first, SiteRidge)
+    np.testing.assert_allclose(first.solve().coefficients, second.solve().coefficients, atol=1e-5)
+
+
 def test_forger_that_is_left_out_has_no_effect_on_a_small_site() -> None:
     honest = make_record(draw_rows(1, 200))
     rows = draw_rows(2, 400, sign=-3 * AXES[0])
