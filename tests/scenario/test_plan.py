@@ -25,7 +25,7 @@ from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, DataSource
 from p2pftl.data.sources.images import Images
-from p2pftl.learning.config import ModelSpec, PretrainedSpec
+from p2pftl.learning.config import ComputeSettings, ModelSpec, PretrainedSpec
 from p2pftl.learning.transfer import Full, Transfer
 from p2pftl.scanner.simulator.section import DeviceSection, convert_device_faults
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
@@ -415,6 +415,7 @@ class Packed:
     pooled: bool = False
     model: ModelSpec = field(default_factory=ModelSpec)
     transfer: Transfer = field(default_factory=Full)
+    compute: ComputeSettings = field(default_factory=ComputeSettings)
 
     @property
     def own_models(self) -> dict[str, object]:
