@@ -60,9 +60,9 @@ class PhaseOptimizer:
         """
         max_norm = self._max_norm or default_max_norm
         if max_norm < math.inf:
-            norm = float(torch.linalg.vector_norm(self._gradient))
-            if norm > max_norm:
-                self._gradient.mul_(max_norm / norm)
+            # Comparing the norm on the host would wait for a GPU.
+            norm = torch.linalg.vector_norm(self._gradient).double()
+            self._gradient.mul_((max_norm / norm).clamp(max=1.0))
         self._optimizer.step()
 
     def collect_state(self) -> FlatOptimizerState:

@@ -32,6 +32,7 @@ NO_DRIVER = "Found no NVIDIA driver on your system. Please check that you have a
 _RANDOM = ("dropout", "rand", "bernoulli", "normal", "uniform", "multinomial", "attention")
 # They take their other tensors from any device, or read only their shapes.
 _ACROSS_DEVICES = {"copy_", "view_as", "expand_as", "reshape_as", "is_same_size"}
+_READS = {"item", "tolist", "cpu", "nonzero", "__float__", "__int__", "__bool__", "__index__"}
 _MOVES = {"to", "cpu", "cuda", "type_as", "as_tensor", "asarray", "tensor", "new_tensor"}
 # The layers that `torch.use_deterministic_algorithms` lists as having no deterministic gradient.
 _NONDETERMINISTIC = (
@@ -80,6 +81,7 @@ class StandInGpu(TorchFunctionMode):
         generator: its random state, which is not that of the CPU
         backward_passes: how many began at a loss on this device
         convolutions: how many were computed on this device
+        reads: how often the host has waited for a value on this device
     """
 
     def __init__(self, fault: str = "") -> None:
@@ -88,6 +90,7 @@ class StandInGpu(TorchFunctionMode):
         self.generator = torch.Generator()
         self.backward_passes = 0
         self.convolutions = 0
+        self.reads = 0
 
     def __torch_function__(
         self,
@@ -99,6 +102,8 @@ class StandInGpu(TorchFunctionMode):
         name, options = getattr(func, "__name__", ""), dict(kwargs or {})
         if name in ("__get__", "__set__"):
             return _access_attribute(func, args)
+        if name in _READS:
+            self.reads += is_on_gpu(args[0])
         if name in _MOVES:
             return _move(func, args, options)
         tensors = list(_find_tensors((args, options)))

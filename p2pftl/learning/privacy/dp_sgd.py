@@ -80,9 +80,10 @@ class NoiseSource:
         """Draw `count` uniform random numbers from the open interval (0, 1)."""
         return (self.draw_integers(count).astype(np.float64) + 0.5) / 2.0**52
 
-    def draw_normal(self, count: int) -> Tensor:
-        """Return [count] standard normal numbers, float64."""
-        normal: Tensor = torch.special.ndtri(torch.from_numpy(self.draw_uniform(count)))
+    def draw_normal(self, count: int, device: torch.device | str = "cpu") -> Tensor:
+        """Return [count] standard normal numbers, float64. The host draws only their bits."""
+        integers = torch.from_numpy(self.draw_integers(count).view(np.int64)).to(device)
+        normal: Tensor = torch.special.ndtri((integers.double() + 0.5) / 2.0**52)
         return normal
 
 
@@ -123,7 +124,8 @@ class PrivateTraining:
     mechanism: GaussianMechanism
     source: NoiseSource
     hooks: TrainingHooks | None = None
-    _loss: float = field(default=0.0, init=False)
+    # Reading a loss would wait for a GPU, which computes while the host prepares the next unit.
+    _loss: Tensor | float = field(default=0.0, init=False)
     _samples: int = field(default=0, init=False)
     _steps: int = field(default=0, init=False)
     _epochs: int = field(default=0, init=False)
@@ -156,7 +158,7 @@ class PrivateTraining:
         vector = network.to_vector()
         trained = tuple(name for name in network.layout.names if name in anchor)
         self._check_vector(vector, start, trained)
-        loss = self._loss / max(self._samples, 1)
+        loss = float(self._loss) / max(self._samples, 1)
         return TrainingResult(
             vector, loss, self._samples, self._steps, trained, state if keeps_state else None
         )
@@ -190,7 +192,7 @@ class PrivateTraining:
                 self._epochs += 1
             chosen = [units[k] for k in np.flatnonzero(self.source.draw_uniform(len(units)) < rate)]
             # Start from the noise, and add the clipped gradients.
-            total = self.source.draw_normal(gradients.size).to(network.device)
+            total = self.source.draw_normal(gradients.size, network.device)
             total *= mechanism.noise * clip
             for stack, loss in gradients.iterate_gradient_chunks(chosen):
                 total += sum_clipped_gradients(stack, clip)
@@ -279,7 +281,7 @@ class PrivacyUnitGradients:
             network.isolate_state if isinstance(network, FlatModule) else nullcontext
         )
 
-    def iterate_gradient_chunks(self, units: Sequence[Unit]) -> Iterator[tuple[Tensor, float]]:
+    def iterate_gradient_chunks(self, units: Sequence[Unit]) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield chunks of per-patient or per-image gradients, with each chunk's total loss."""
         # vmap can batch only units with the same number of images.
         by_size: defaultdict[int, list[Unit]] = defaultdict(list)
@@ -299,21 +301,21 @@ class PrivacyUnitGradients:
     def _compute_loss(self, batch: Batch) -> Tensor:
         return self._objective.compute_loss(self._objective.compute_outputs(batch), batch.targets)
 
-    def _compute_alone(self, unit: Unit) -> tuple[Tensor, float]:
+    def _compute_alone(self, unit: Unit) -> tuple[Tensor, Tensor]:
         parameters = list(self._parameters.values())
         gradient = torch.zeros(self.size, device=self._network.device)
-        total = 0.0
+        total = gradient.new_zeros((), dtype=torch.float64)
         for part in np.array_split(unit, math.ceil(len(unit) / self._batch)):
             batch = self._make_batch(part.tolist())
             with self._isolate_state():  # with checkpointing, the backward pass runs layers again
                 loss = self._compute_loss(batch) * len(part)
-                total += float(loss.detach())
+                total += loss.detach().sum()
                 if loss.requires_grad:
                     parts = torch.autograd.grad(loss, parameters, materialize_grads=True)
                     gradient += torch.cat([part.flatten() for part in parts])
         return gradient[None] / len(unit), total
 
-    def _try_vmap(self, units: Sequence[Unit]) -> tuple[Tensor, float] | None:
+    def _try_vmap(self, units: Sequence[Unit]) -> tuple[Tensor, Tensor] | None:
         """Compute the gradients of equally sized units with vmap, or return None if that fails."""
         assert isinstance(self._network, FlatModule)
         batches = [self._make_batch(unit) for unit in units]
@@ -342,4 +344,4 @@ class PrivacyUnitGradients:
         if not self.uses_vmap:
             return None
         stack = torch.cat([gradient.flatten(1) for gradient in gradients.values()], 1)
-        return stack, float(losses.sum()) * len(units[0])
+        return stack, losses.sum().double() * len(units[0])

@@ -90,7 +90,8 @@ class NetworkObjective(Objective):
 
     def prefetch(self, reader: Executor, rows: RowIndices, step: int) -> None:
         # Cached features need the network. A user's code may draw from global generators, whose
-        # numbers would then depend on the timing of the threads.
+        # numbers would then depend on the timing of the threads. The training thread reads such
+        # batches itself, while the GPU computes the previous step.
         if self._is_built_in and (self._view is None or not self._layers.depth):
             read = self._read_random_batch if self._view is None else self._read_view
             self._prefetched = {self._name_batch(rows, step): reader.submit(read, rows, step)}

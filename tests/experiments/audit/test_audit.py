@@ -65,7 +65,7 @@ def test_privacy_audit_detects_dp_training_without_noise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     draw = NoiseSource.draw_normal
-    monkeypatch.setattr(NoiseSource, "draw_normal", lambda self, count: 0 * draw(self, count))
+    monkeypatch.setattr(NoiseSource, "draw_normal", lambda *arguments: 0 * draw(*arguments))
     result, _ = run_and_audit(tmp_path, 0, privacy={"epsilon": 0.3})
     assert result.exit_code == 3
     assert "THE CLAIM DOES NOT HOLD" in result.stdout

@@ -314,3 +314,43 @@ def test_own_dataset_is_read_only_in_the_training_thread(tmp_path: Path) -> None
         p2pftl.run(model=lambda: torch.nn.Linear(4, 2), data=data, **settings, out=tmp_path / "run")
     assert gpu.backward_passes
     assert not [thread for thread in threads if thread.name.startswith("batch reader")]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"training": SGD},
+        {"training": ADAM | {"max_gradient_norm": 1.0}},
+        {"training": SGD, "privacy": {"epsilon": 8}},
+    ],
+    ids=["plain", "clipped", "private"],
+)
+@pytest.mark.slow
+def test_own_augmentation_runs_before_the_host_waits_for_the_previous_step(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any]
+) -> None:
+    reads_at_step = []
+    waits = []
+    make_batch = network_objective.NetworkObjective.make_batch
+    compute_outputs = network_objective.NetworkObjective.compute_outputs
+
+    def note_batch(*arguments: Any) -> Any:
+        batch = make_batch(*arguments)
+        waits.extend(gpu.reads - before for before in reads_at_step)
+        reads_at_step.clear()
+        return batch
+
+    def note_step(*arguments: Any) -> Any:
+        reads_at_step.append(gpu.reads)
+        return compute_outputs(*arguments)
+
+    monkeypatch.setattr(network_objective.NetworkObjective, "make_batch", note_batch)
+    monkeypatch.setattr(network_objective.NetworkObjective, "compute_outputs", note_step)
+    training = changes["training"] | JITTER | {"steps": 6}
+    settings = OWN | changes | {"training": training, "rounds": 1, "compute": {"device": "cuda"}}
+    file = write_scenario(folder, BASE, **settings)
+    with use_stand_in_gpu() as gpu:
+        assert run_locally(file, "--force", out=folder / "overlap").code == 0
+    # The host waits only when a twin's training ends.
+    assert sum(map(bool, waits)) <= len(waits) / 6
+    assert len(waits) > 6
