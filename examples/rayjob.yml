@@ -33,8 +33,8 @@ spec:
                 limits: { cpu: "2", memory: 8Gi }
     workerGroupSpecs:
       - groupName: twins
-        replicas: 2
-        minReplicas: 1 # a run starts on the pods that are up, and looks for GPUs among them
+        replicas: 0 # the run asks the autoscaler for a core for each actor
+        minReplicas: 0
         maxReplicas: 2
         rayStartParams: {}
         template:

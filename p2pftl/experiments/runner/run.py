@@ -478,8 +478,10 @@ def _start_executor(
             device=device,
             raise_if_stopped=interrupts.raise_if_stopped,
         )
+    # More actors than these would not start, even with a core for each participant.
+    wanted = federation.assign_worker_processes(len(federation.names)).workers
     try:
-        cores, gpus = executor.reserve(len(federation.names), measure_backbone_bytes(scenario))
+        cores, gpus = executor.reserve(len(wanted), measure_backbone_bytes(scenario))
     except BaseException:  # the caller does not know the executor yet
         executor.stop()
         raise

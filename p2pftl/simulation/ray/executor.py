@@ -127,7 +127,7 @@ class RayExecutor:
             backbone_bytes: size of the pretrained weights that each actor holds
 
         Raises:
-            UsageError: E611, if the device is "cuda" and no machine has a GPU
+            UsageError: E611, if the device is "cuda" and the cluster has cores, but no GPU
         """
         self._actors.backbone_bytes = backbone_bytes
         reservation = self._actors.reservation

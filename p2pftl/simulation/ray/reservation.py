@@ -5,7 +5,8 @@ regard to its memory. A run therefore asks each machine for single cores and car
 groups, and keeps the granted ones that its actors need. The actors run beside these groups and
 request nothing themselves, so the replacement of a crashed actor never queues behind another job.
 
-Other jobs and an autoscaler see the groups as used resources, and a waiting run as demand.
+Other jobs and an autoscaler see the groups as used resources, and a waiting run as a demand
+for a core for each actor.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ logger = logging.getLogger(__name__)
 
 GPU_SHARES = (1.0, 0.5, 0.25, 0.125)  # the parts in which the rest of a shared card is taken
 GPU_ANSWER_TIMEOUT = 120.0  # seconds
+GROWTH_TIMEOUT = 60.0  # seconds for which a run awaits the next machine of a growing cluster
 POLL_INTERVAL = 0.05  # seconds
 REFUSED_STATES = ("NO_RESOURCES", "INFEASIBLE")
 
@@ -96,13 +98,15 @@ class Reservation:
         This does nothing while a machine with a reservation is up.
 
         Raises:
-            UsageError: E611, if the device is "cuda" and no machine has a GPU
+            UsageError: E611, if the device is "cuda" and the cluster has cores, but no GPU
         """
         machines = self._cluster.machines()
         if {claim.machine for claim in self._claims} & {machine.id for machine in machines}:
             return
-        needs_gpu = self._device != "cpu" and any(machine.gpus for machine in machines)
-        if self._device == "cuda" and not needs_gpu:
+        has_gpus = any(machine.gpus for machine in machines)
+        needs_gpu = self._device == "cuda" or (self._device == "auto" and has_gpus)
+        # A cluster without cores has yet to start its machines.
+        if needs_gpu and not has_gpus and any(machine.cores for machine in machines):
             problem = "the device is cuda, but no machine of this Ray cluster has a GPU"
             raise UsageError(codes.NO_GPU_IN_CLUSTER, problem, fix="device: auto")
         self._release(self._claims)
@@ -110,7 +114,7 @@ class Reservation:
         granted = [claim.gpu_share if needs_gpu else claim.cores for claim in self._claims]
         if self._cluster.address and not any(granted):
             self._release(self._claims)  # two waiting runs must not block each other
-            self._wait_for_resources(needs_gpu)
+            self._wait_for_resources(processes, needs_gpu)
             self._claim_free_resources(processes)
         self._measure_gpus()
         # A private cluster serves the later stages of a run too, which may need more.
@@ -154,27 +158,32 @@ class Reservation:
         """Wait for Ray's first answer to each claim, and withdraw the refused ones."""
         self._claims += claims
         for claim in claims:
-            self._await_answer(claim, REFUSED_STATES)
+            while not _is_answered(claim):
+                self._pause()
         self._release([claim for claim in claims if not claim.machine])
 
-    def _wait_for_resources(self, needs_gpu: bool) -> None:
+    def _wait_for_resources(self, processes: int, needs_gpu: bool) -> None:
+        """Ask for a core for each actor, and wait for one, or for all while machines are added."""
         text = "waiting for a free core in the Ray cluster"
         if needs_gpu:
             text = "waiting for a free GPU and core in the Ray cluster; the device cpu needs no GPU"
         logger.info(text)
         self._cluster.notice(text)
-        self._claims.append(claim := _request(1, min(GPU_SHARES) if needs_gpu else 0))
-        self._await_answer(claim, ())
+        known = {machine.id for machine in self._cluster.machines()}
+        pending = [_request(1, min(GPU_SHARES) if needs_gpu else 0) for _ in range(processes)]
+        self._claims += pending
+        deadline = math.inf
+        while pending and time.monotonic() < deadline:
+            self._pause()
+            if hosts := {one.machine for one in pending if _is_answered(one) and one.machine}:
+                deadline = time.monotonic() + (GROWTH_TIMEOUT if hosts - known else 0)
+            pending = [claim for claim in pending if not claim.machine]
+        self._release(pending)
 
-    def _await_answer(self, claim: _Claim, refusals: Collection[str]) -> None:
-        """Wait until Ray grants the claim, or until its scheduling state is among `refusals`."""
-        while (entry := placement_group_table(claim.group))["state"] != "CREATED":
-            if entry["stats"]["scheduling_state"] in refusals:
-                return
-            time.sleep(POLL_INTERVAL)
-            self._raise_if_stopped()
-            self._cluster.check_alive()
-        claim.machine = entry["bundles_to_node_id"][0]
+    def _pause(self) -> None:
+        time.sleep(POLL_INTERVAL)
+        self._raise_if_stopped()
+        self._cluster.check_alive()
 
     def _release(self, claims: Sequence[_Claim]) -> None:
         for claim in claims:
@@ -221,6 +230,14 @@ def _request(cores: int, gpu_share: float, machine: str = "") -> _Claim:
         bundle_label_selector=[{"ray.io/node-id": machine}] if machine else None,
     )
     return _Claim(group, cores, gpu_share)
+
+
+def _is_answered(claim: _Claim) -> bool:
+    """Return whether Ray has granted the claim or has refused it for now, and note its machine."""
+    entry = placement_group_table(claim.group)
+    if entry["state"] == "CREATED":
+        claim.machine = entry["bundles_to_node_id"][0]
+    return bool(claim.machine) or entry["stats"]["scheduling_state"] in REFUSED_STATES
 
 
 def _describe_own_gpu() -> Gpu:

@@ -134,9 +134,29 @@ def test_run_on_full_cluster_says_that_it_waits_and_starts_when_there_is_room(
     other_job = occupy(*held)
     cores, gpus = executor.reserve(2)
     assert f"waiting for a free {word}" in notices[0]
-    assert [demand["CPU"] for demand in demands] == [1]  # an autoscaler reacts to this
+    assert [demand["CPU"] for demand in demands] == [1, 1]  # an autoscaler reacts to this
     assert cores >= 1
     assert bool(gpus) == (device == "auto")
+
+
+def test_waiting_run_takes_the_machines_that_an_autoscaler_adds_one_by_one(
+    connect: Connect, cluster: Cluster
+) -> None:
+    notices: list[str] = []
+    added: list[Any] = []
+
+    def add_machine_for_demand() -> None:
+        is_settled = len(list_pending_bundles()) == 2 - len(added)
+        if notices and is_settled and len(added) < 2:
+            added.append(cluster.add_node(num_cpus=1, object_store_memory=100_000_000))
+
+    executor = connect(device="cpu", notice=notices.append, raise_if_stopped=add_machine_for_demand)
+    occupy({"CPU": 4})
+    try:
+        assert executor.reserve(2) == (2, [])
+    finally:
+        for node in added:
+            cluster.remove_node(node)
 
 
 def test_waiting_run_can_be_interrupted(connect: Connect) -> None:
