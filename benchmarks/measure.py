@@ -68,12 +68,14 @@ def p2pftl(
     cores: int = 2,
     keep: bool = False,
     cache: Path | None = None,
+    packages: Path | None = None,
 ) -> Measured:
     """Run `scenario` with the command a user would type.
 
     Args:
         keep: leave the run in `folder / RUN_FOLDER`
         cache: folder for decoded images and features, instead of the user's
+        packages: folder with another installation of p2pftl, to run instead of this checkout
     """
     file = folder / "bench.yaml"
     out = folder / RUN_FOLDER
@@ -82,6 +84,8 @@ def p2pftl(
     command = [sys.executable, "-m", "p2pftl", "run", str(file), "--out", str(out), *options]
     command.append("--no-report")
     environment: dict[str, Any] = {"P2PFTL_CACHE": str(cache)} if cache else {}
+    if packages:
+        environment |= {"folder": packages, "PYTHONPATH": str(packages)}
     seen = watch(
         command,
         awaited=out / EVENTS_FILE,

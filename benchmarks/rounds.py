@@ -1,7 +1,7 @@
 """Measure round time, start-up, memory, traffic and CPU use against the bare loop.
 
 python -m benchmarks.rounds [--models M1 M2 R18] [--twins 8 16] [--rounds 6] [--repeat 3]
-[--precision fp32 bf16] [--out FILE.json]
+[--precision fp32 bf16] [--base REVISION] [--out FILE.json]
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any
 
 from benchmarks import measure
 from benchmarks.floor import VARIANTS
+from benchmarks.guard import install_checkout
 from benchmarks.measure import Measured
 from benchmarks.precisions import PRECISIONS, changes_for
 from benchmarks.results import bf16_instructions, cores, middle, save
@@ -60,16 +61,22 @@ def measure_model(
     layouts: Sequence[str] = tuple(LAYOUTS),
     floors: Sequence[str] | None = None,
     memory: bool = True,
+    base: str | None = None,
     say: Callable[[str], None] = print,
 ) -> list[dict[str, Any]]:
     """Measure one model at one number of twins; return a row per contender.
 
     Args:
         floors: variants of the loop; None: all that suit
+        base: another revision or checkout, which runs in the first of the layouts
     """
     archive = folder / "noise.npz"
     write_noise(archive, work)
     entrants = list(contenders(work, archive, folder, precisions, layouts, floors))
+    if base:
+        _, packages = install_checkout(base, Path(tempfile.mkdtemp(dir=folder)))
+        run = _ours(scenario(work, archive), folder, LAYOUTS[layouts[0]], packages)
+        entrants.append(Contender(f"base, {layouts[0]}", "fp32", run))
     for repetition in range(repeat):
         for one in entrants:
             one.runs.append(one.run())
@@ -156,9 +163,11 @@ def _bare(work: Workload, archive: Path, variant: str) -> Run:
     return lambda memory=False: measure.floor(work, archive, variant, memory=memory, cores=cores())
 
 
-def _ours(described: Mapping[str, Any], folder: Path, options: Sequence[str]) -> Run:
+def _ours(
+    described: Mapping[str, Any], folder: Path, options: Sequence[str], packages: Path | None = None
+) -> Run:
     return lambda memory=False: measure.p2pftl(
-        dict(described), folder, *options, memory=memory, cores=cores()
+        dict(described), folder, *options, memory=memory, cores=cores(), packages=packages
     )
 
 
@@ -182,6 +191,7 @@ def main() -> None:
     options.add_argument(
         "--no-memory", action="store_true", help="leave out the extra runs that sample memory"
     )
+    options.add_argument("--base", help="git revision, or folder of another checkout")
     options.add_argument("--out", type=Path)
     chosen = options.parse_args()
     rows: list[dict[str, Any]] = []
@@ -196,6 +206,7 @@ def main() -> None:
                     layouts=chosen.layouts,
                     floors=chosen.floors,
                     memory=not chosen.no_memory,
+                    base=chosen.base,
                 )
     print(rounds_table(rows))
     if chosen.out:
