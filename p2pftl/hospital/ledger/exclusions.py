@@ -127,7 +127,7 @@ def open_cleaned_store(site: SiteFiles, experiment: str) -> StudyStore:
         for blocklist in BLOCKLISTS:
             applied = {key for (key,) in store.query(f"SELECT * FROM {blocklist}")}
             decided = read_decisions(site, blocklist).keys()
-            # Version 0.4.0 wrote only the index.
+            # The index knows more if the ledger was replaced by a diverged copy.
             record_decisions(site, blocklist, dict.fromkeys(applied - decided, ""))
             missed[blocklist] = decided - applied
         _delete_again(store, missed)

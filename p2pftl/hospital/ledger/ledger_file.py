@@ -18,7 +18,6 @@ Beside the charges, the ledger holds every decision that a restore must not undo
 from __future__ import annotations
 
 import hmac
-import json
 import logging
 import os
 import sqlite3
@@ -34,7 +33,6 @@ from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.hospital.ledger.restore_hold import (
     COPIED,
-    add_missing_stamp,
     hold_releases,
     make_hold_error,
     read_hold_reason,
@@ -49,8 +47,14 @@ LOCK_FILE = ".ledger.lock"
 MARKER_FILE = "has-ledger"
 STATE_VARIABLE = "XDG_STATE_HOME"
 
-_SCHEMA = """
-CREATE TABLE history (serial INTEGER PRIMARY KEY, token BLOB NOT NULL);  -- 0 names the site
+_FORMAT = 1
+_SCHEMA = f"""
+PRAGMA user_version = {_FORMAT};
+CREATE TABLE history (
+    serial INTEGER PRIMARY KEY,      -- 0 names the site
+    token BLOB NOT NULL,
+    written REAL                     -- POSIX seconds
+);
 CREATE TABLE marks (                 -- keyed hashes of the names and images of a patient
     mark BLOB PRIMARY KEY, patient INTEGER NOT NULL
 ) WITHOUT ROWID;
@@ -60,7 +64,8 @@ CREATE TABLE releases (
     epsilon REAL NOT NULL,           -- for each of its patients; infinite without noise
     delta REAL NOT NULL,
     mechanism TEXT NOT NULL DEFAULT '',  -- sampling rate and noise of DP-SGD
-    steps INTEGER NOT NULL DEFAULT 0
+    steps INTEGER NOT NULL DEFAULT 0,
+    is_gaussian INTEGER NOT NULL DEFAULT 0
 );
 CREATE TABLE charges (
     patient INTEGER NOT NULL, release TEXT NOT NULL, PRIMARY KEY (patient, release)
@@ -69,25 +74,17 @@ CREATE TABLE members (               -- of the groups in statistics without nois
     part INTEGER NOT NULL, patient INTEGER NOT NULL, images TEXT NOT NULL, labels TEXT NOT NULL
 );
 CREATE INDEX members_by_patient ON members (patient);
-CREATE TABLE states (twin TEXT PRIMARY KEY, state BLOB NOT NULL);  -- "FINGERPRINT TWIN"
-"""
-# `_SCHEMA` is that of version 0.4.0, which marked noisy batches by a row "RELEASE TWIN" at no cost.
-_UPGRADE = """
-BEGIN;
+CREATE TABLE states (
+    twin TEXT PRIMARY KEY,           -- "FINGERPRINT TWIN"
+    state BLOB NOT NULL,
+    has_released INTEGER NOT NULL DEFAULT 0
+);
 CREATE TABLE decisions (
     kind TEXT NOT NULL, key TEXT NOT NULL, value TEXT NOT NULL, PRIMARY KEY (kind, key)
 ) WITHOUT ROWID;
-ALTER TABLE history ADD COLUMN written REAL;  -- POSIX seconds
-ALTER TABLE states ADD COLUMN has_released INTEGER NOT NULL DEFAULT 0;
-ALTER TABLE releases ADD COLUMN is_gaussian INTEGER NOT NULL DEFAULT 0;
-UPDATE releases SET is_gaussian = delta > 0 AND mechanism = '' AND EXISTS (
-    SELECT 1 FROM releases AS batch
-    WHERE instr(batch.name, releases.name || ' ') = 1 AND batch.epsilon = 0 AND batch.delta = 0
-);
-DELETE FROM releases WHERE epsilon = 0 AND delta = 0;
-PRAGMA user_version = 1;
-COMMIT;
 """
+# Version 0.4.0 kept decisions in these files. Ignoring them would undo the decisions.
+_OLD_FILES = (f"{CONSENTS_FOLDER}/*.declined", f"{CONSENTS_FOLDER}/*.members", "split.json")
 
 DecisionKind = Literal[
     "withdrawn",  # pseudonym of a patient in the study store
@@ -191,9 +188,11 @@ def open_transaction(site: SiteFiles, *, verify: bool = False) -> Iterator[Trans
 
     Raises:
         P2pftlError: E511 if the ledger or its copy is missing, damaged or replaced, E510 if they
-            cannot be written, E513 if they cannot be locked, or any error of
-            `make_ledger_backup_folder`
+            cannot be written, E513 if they cannot be locked, E505 if the site has another format,
+            or any error of `make_ledger_backup_folder`
     """
+    if old_files := _list_old_files(site):
+        raise _make_format_error(old_files[0])
     ledger = _find_ledger(site)
     copy = make_ledger_backup_folder(site) / LEDGER_FILE
     with _translate_errors(ledger, copy), ExitStack() as stack:
@@ -204,11 +203,7 @@ def open_transaction(site: SiteFiles, *, verify: bool = False) -> Iterator[Trans
         databases = [stack.enter_context(_connect(file)) for file in (ledger, copy)]
         for database in databases:  # a commit must survive a power failure that follows at once
             database.execute("PRAGMA synchronous = EXTRA")
-            if database.execute("PRAGMA user_version").fetchone() == (0,):
-                database.executescript(_UPGRADE)
-        transaction = Transaction(*databases)
-        _import_old_files(site, transaction)
-        yield transaction
+        yield Transaction(*databases)
 
 
 def read_decisions(site: SiteFiles, kind: DecisionKind) -> dict[str, str]:
@@ -259,28 +254,8 @@ def check_not_restored(site: SiteFiles) -> None:
         raise make_hold_error(site, reason)
 
 
-def _list_old_files(site: SiteFiles) -> list[tuple[DecisionKind, Path]]:
-    """List the files in which version 0.4.0 kept decisions."""
-    patterns: dict[DecisionKind, str] = {
-        "declined": f"{CONSENTS_FOLDER}/*.declined",
-        "members": f"{CONSENTS_FOLDER}/*.members",
-        "split": "split.json",
-    }
-    return [(kind, file) for kind in patterns for file in site.folder.glob(patterns[kind])]
-
-
-def _import_old_files(site: SiteFiles, ledger: Transaction) -> None:
-    """Move the decisions of version 0.4.0 into the ledger, whose own entries take precedence."""
-    for kind, file in _list_old_files(site):
-        try:
-            text = file.read_text(encoding="utf-8")
-            content = dict(json.loads(text))
-        except (ValueError, TypeError):
-            raise _refuse(file, "the record is damaged", "restore it from a backup") from None
-        values = content if kind == "split" else {file.stem: text}
-        ledger.write_decisions(kind, values | ledger.read_decisions(kind))
-        ledger.commit()
-        file.unlink()
+def _list_old_files(site: SiteFiles) -> list[Path]:
+    return [file for pattern in _OLD_FILES for file in site.folder.glob(pattern)]
 
 
 def _find_ledger(site: SiteFiles) -> Path:
@@ -301,7 +276,7 @@ def _synchronise(site: SiteFiles, ledger: Path, copy: Path, verify: bool) -> Non
     if not has_ledger(site):
         with closing(sqlite3.connect(":memory:")) as new:
             new.executescript(_SCHEMA)
-            new.execute("INSERT INTO history VALUES (0, ?)", (owner,))
+            new.execute("INSERT INTO history (serial, token) VALUES (0, ?)", (owner,))
             new.commit()
             _replace_file(ledger, new)
     own = _read_last_write(ledger, owner, verify)
@@ -329,7 +304,6 @@ def _synchronise(site: SiteFiles, ledger: Path, copy: Path, verify: bool) -> Non
             _update_older(newer=copy, older=ledger, last_write=own or ())
     marker = _find_marker(site)
     if is_copy_lost or not (marker.exists() and marker.stat().st_size):
-        add_missing_stamp(site)
         write_atomically(marker, os.fsencode(copy), durable=True)
 
 
@@ -352,6 +326,9 @@ def _read_last_write(file: Path, owner: bytes, verify: bool) -> tuple[int, bytes
     """Return the serial number and token of a ledger file's last transaction.
 
     Returns None if the file is missing, damaged or does not belong to `owner`.
+
+    Raises:
+        CheckpointError: E505 if the file has another format
     """
     if not file.is_file():
         return None
@@ -363,6 +340,8 @@ def _read_last_write(file: Path, owner: bytes, verify: bool) -> tuple[int, bytes
             is_whole = database.execute(size).fetchone()[0] <= file.stat().st_size
             if verify:
                 is_whole &= database.execute("PRAGMA quick_check").fetchone() == ("ok",)
+            if is_whole and database.execute("PRAGMA user_version").fetchone() != (_FORMAT,):
+                raise _make_format_error(file)
         except sqlite3.DatabaseError as error:
             if _is_damage(error):
                 return None
@@ -396,6 +375,12 @@ def _is_damage(error: Exception) -> bool:
     # SQLite reports a missing table as SQLITE_ERROR.
     kinds = sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR
     return isinstance(error, sqlite3.Error) and error.sqlite_errorcode & 0xFF in kinds
+
+
+def _make_format_error(file: Path) -> CheckpointError:
+    problem = "the site's privacy records were written by another version of p2pftl"
+    fix = "keep this file. If it is from version 0.4.0, open the site once with 0.5.0 to convert it"
+    return CheckpointError(codes.INCOMPATIBLE_VERSION, problem, where=str(file), fix=fix)
 
 
 def _refuse(file: Path, problem: str, fix: str) -> CheckpointError:

@@ -33,19 +33,13 @@ def mark_as_original(site: SiteFiles) -> None:
     (site.folder / _HOLD_FILE).unlink(missing_ok=True)
 
 
-def add_missing_stamp(site: SiteFiles) -> None:
-    """Make later copies of a site recognisable, if version 0.4.0 created it."""
-    if not _find_stamp(site).exists():
-        write_atomically(_find_stamp(site), _read_change_time(site), durable=True)
-
-
 def read_hold_reason(site: SiteFiles) -> str:
     """Return why releases are held, or "". Open the ledger first, which may start a hold."""
     file = site.folder / _HOLD_FILE
     if file.exists():
         return file.read_text(errors="replace") or COPIED
     stamp = _find_stamp(site)
-    return COPIED if stamp.exists() and stamp.read_bytes() != _read_change_time(site) else ""
+    return "" if stamp.exists() and stamp.read_bytes() == _read_change_time(site) else COPIED
 
 
 def make_hold_error(site: SiteFiles, reason: str) -> UsageError:

@@ -241,9 +241,9 @@ class IngestStore:
         except OSError as failure:
             problem = f"the folder cannot be written ({describe_os_error(failure)})"
             raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=where, fix=move) from None
-        if stored_format and bytes(stored_format[0]) == STORE_FORMAT:
-            if len(db.execute("PRAGMA table_info(seen)").fetchall()) == 1:  # as in version 0.4.0
-                db.execute("ALTER TABLE seen ADD COLUMN study TEXT")
+        # Version 0.4.0 wrote the same format number, but did not record the study of a key.
+        has_studies = len(db.execute("PRAGMA table_info(seen)").fetchall()) > 1
+        if stored_format and bytes(stored_format[0]) == STORE_FORMAT and has_studies:
             return db
         db.close()
         problem = f"{STORE_FILE} was written by another version of p2pftl"

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Mapping, Sequence
+from operator import itemgetter
 from typing import Any
 
 from p2pftl.hospital.qa.limits import WATER
@@ -95,17 +96,12 @@ def _name_phantom(image: MeasuredSlice, study: Sequence[MeasuredSlice]) -> str |
         has_modules = any(other.get("reason") == UNKNOWN_INSERTS for other in same_phantom)
         return None if is_solid and has_modules else WATER
     # In a non-uniform image, only the centre or only the periphery may be near water.
-    levels = (image["values"]["mean"], _get_outer_hu(image))
+    levels = (image["values"]["mean"], image["outer_hu"])
     distance = min(measure_distance_from_water(hu, image["values"]["air"]) for hu in levels)
     if distance >= UNIFORM_MODULE_HU:
         return None
     own_makes = {other["make"] for other in same_phantom if other["series"] == image["series"]}
     return UNIFORM_MODULES[ACR if ACR in (own_makes & makes or makes) else CATPHAN]
-
-
-def _get_outer_hu(image: MeasuredSlice) -> float:
-    # A slice that an earlier version left in the ingestion queue has only its central value.
-    return float(image.get("outer_hu", image["values"]["mean"]))
 
 
 def _select_by_distance(
@@ -139,8 +135,8 @@ def _select_one_material(module: str, images: list[MeasuredSlice]) -> list[Measu
     The uniform slices are grouped by their CT number, and one group is returned.
     """
     groups: list[list[MeasuredSlice]] = []
-    for image in sorted(images, key=_get_outer_hu):
-        if not groups or _get_outer_hu(image) - _get_outer_hu(groups[-1][-1]) > SAME_MATERIAL_HU:
+    for image in sorted(images, key=itemgetter("outer_hu")):
+        if not groups or image["outer_hu"] - groups[-1][-1]["outer_hu"] > SAME_MATERIAL_HU:
             groups.append([])
         groups[-1].append(image)
     if not groups:

@@ -1,7 +1,7 @@
 """Compare pseudonymous patient keys, which have the form `ID` or `ID-ISSUER`.
 
 The two parts are pseudonyms of the PatientID and of the institution that issued it. A key without
-an issuer, as written by earlier versions, may refer to any patient with that PatientID.
+an issuer may refer to any patient with that PatientID.
 """
 
 from __future__ import annotations

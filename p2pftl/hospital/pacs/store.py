@@ -346,9 +346,14 @@ class StudyStore:
             self._db.create_function("this_experiment", 0, lambda: experiment, deterministic=True)
             # Without secure_delete, the rows of a withdrawn patient would stay in free pages.
             self._db.execute("PRAGMA secure_delete = ON")
-            has_expiry = self.query("SELECT 1 FROM sqlite_master WHERE name = 'uses'")
-            upgrade = "" if has_expiry else RESTART_EXPIRY
-            self._db.executescript(f"BEGIN; {_SCHEMA} {upgrade} COMMIT;")
+            tables = {name for (name,) in self.query("SELECT name FROM sqlite_master")}
+            if tables and "uses" not in tables:  # all its studies would count as unused
+                self.close()
+                problem = "the index of the received studies is from p2pftl 0.4.0 or earlier"
+                fix = "keep the index, and open the site once with version 0.5.0 to convert it"
+                where = str(self.folder)
+                raise CheckpointError(codes.INCOMPATIBLE_VERSION, problem, where=where, fix=fix)
+            self._db.executescript(f"BEGIN; {_SCHEMA} COMMIT;")
 
     def close(self) -> None:
         self._db.close()

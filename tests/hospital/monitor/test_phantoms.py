@@ -310,11 +310,16 @@ def test_late_failing_phantom_scan_is_logged_without_quarantine(tmp_path: Path) 
     assert has_parts(log, "late", "fails: water +")
 
 
-def test_ingest_rejects_database_with_old_format_version(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "change",
+    ["UPDATE meta SET value = x'33' WHERE name = 'format'", "ALTER TABLE seen DROP study"],
+    ids=["format 3", "version 0.4.0"],
+)
+def test_ingest_rejects_database_with_old_format_version(tmp_path: Path, change: str) -> None:
     with DicomIngest(tmp_path) as intake:
         intake.commit()
     with closing(sqlite3.connect(tmp_path / "sync.sqlite")) as db, db:
-        db.execute("UPDATE meta SET value = ? WHERE name = 'format'", (b"3",))
+        db.execute(change)
     with pytest.raises(CheckpointError, match=r"E505 .* another version"):
         DicomIngest(tmp_path)
 

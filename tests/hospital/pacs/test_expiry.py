@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from pydicom.dataset import Dataset
 
+from p2pftl.core.errors import CheckpointError
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.hospital import retention
 from p2pftl.hospital.consortium.experiments import find_experiment, select_experiment
@@ -275,16 +276,19 @@ def test_sealed_series_stays_when_another_patient_gets_its_accession_number(
     assert bench.work() == [("complete", 6), ("expired", 0)]
 
 
-@pytest.mark.parametrize("event", ["restore", "upgrade"])
-def test_old_series_get_a_full_period_after_restore_or_upgrade(
-    hospital: Hospital, event: str
-) -> None:
+def test_old_series_get_a_full_period_after_restore(hospital: Hospital) -> None:
     hospital.receive(0)
-    if event == "restore":
-        end_hold(hospital.site)
-    else:
-        hospital.bench.store.query("DROP TABLE uses")
+    end_hold(hospital.site)
     assert [*map(hospital.count_after, (30, 39, 41))] == [6, 6, 0]
+
+
+def test_index_of_version_0_4_0_is_refused_and_keeps_its_series(hospital: Hospital) -> None:
+    hospital.receive(0)
+    hospital.bench.store.query("DROP TABLE uses")
+    for _ in range(2):  # the first attempt must not create the missing table
+        with pytest.raises(CheckpointError, match="E505"):
+            hospital.site.open_store()
+    assert len(hospital.bench.store.query("SELECT key FROM series")) == 1
 
 
 def test_rejection_note_does_not_reopen_expired_series_of_its_study(hospital: Hospital) -> None:

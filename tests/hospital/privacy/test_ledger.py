@@ -27,11 +27,6 @@ from p2pftl.hospital.privacy.twin_ledger import TrainingPatients, TwinLedger
 from tests.support.hospital.ledgers import make_cohort, make_site, open_ledger, release
 
 LEDGER = "privacy/ledger.sqlite"
-EMPTY_AS_IN_0_4_0 = """
-DELETE FROM charges; DROP TABLE decisions; PRAGMA user_version = 0;
-ALTER TABLE history DROP written; ALTER TABLE states DROP has_released; DROP TABLE releases;
-CREATE TABLE releases (name TEXT PRIMARY KEY, epsilon, delta, mechanism, steps DEFAULT 0);
-"""
 
 
 @pytest.fixture
@@ -78,25 +73,20 @@ def test_gaussian_releases_compose_exactly(site: Site) -> None:
     assert totals == [3, 4.46, 5.66, 6.71, 7.67, 8.56]
 
 
-@pytest.mark.parametrize(
-    ("rows", "total"),
-    [
-        ([("old", 3, 1e-5, ""), ("old a", 0, 0, "")], "4.46"),  # a noisy batch
-        ([("old a", 3, 1e-5, "0.1 1.2")], "6"),  # DP-SGD
-        ([("old", 3, 1e-5, "")], "6"),  # an imported account with an unknown mechanism
-    ],
-)
-def test_old_ledger_entries_compose_exactly_only_if_known_to_be_gaussian(
-    site: Site, rows: list[tuple[Any, ...]], total: str
-) -> None:
-    release(site, "forgotten", make_cohort([0]))
-    for file in (site.folder / LEDGER, make_ledger_backup_folder(site) / "ledger.sqlite"):
-        with closing(sqlite3.connect(file)) as old, old:
-            old.executescript(EMPTY_AS_IN_0_4_0)
-            old.executemany("INSERT INTO releases VALUES (?, ?, ?, ?, 0)", rows)
-            old.execute("INSERT INTO charges VALUES (1, ?)", rows[0][:1])
-    release(site, "new", make_cohort([0]), epsilon=3)
-    assert describe_budget(site).partition("up to ")[2].split()[0] == total
+@pytest.mark.parametrize("has_copy", [True, False])
+def test_ledger_of_version_0_4_0_is_refused_and_left_unchanged(site: Site, has_copy: bool) -> None:
+    release(site, "one", make_cohort([0]))
+    ledger = site.folder / LEDGER
+    copy = make_ledger_backup_folder(site) / "ledger.sqlite"
+    for file in (ledger, copy):
+        with closing(sqlite3.connect(file)) as old:
+            old.executescript("DROP TABLE decisions; PRAGMA user_version = 0;")
+    if not has_copy:
+        copy.unlink()
+    content = ledger.read_bytes()
+    error = read_error(lambda: release(site, "two", make_cohort([0])))
+    assert (error.code, error.where) == (codes.INCOMPATIBLE_VERSION, str(ledger))
+    assert (ledger.read_bytes(), copy.exists()) == (content, has_copy)
 
 
 def test_dp_sgd_that_spends_all_delta_leaves_no_budget_for_statistics(site: Site) -> None:

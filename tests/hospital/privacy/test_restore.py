@@ -11,20 +11,20 @@ import numpy as np
 import pytest
 
 from p2pftl.core import codes, events
+from p2pftl.core.errors import CheckpointError
 from p2pftl.hospital.backup import write_backup
 from p2pftl.hospital.consortium.experiments import find_experiment
 from p2pftl.hospital.ledger.ledger_file import (
     detect_restore,
     get_xdg_state_home,
     make_ledger_backup_folder,
+    read_decisions,
 )
 from p2pftl.hospital.membership.consent import list_consents
-from p2pftl.hospital.membership.decisions import DecisionStore, DeclinedExperiment
 from p2pftl.hospital.membership.site import Site, open_site
 from p2pftl.hospital.pacs.intake.rejection import delete_rejected_objects
 from p2pftl.hospital.privacy.budget import describe_budget
 from tests.support.hospital.consent_steps import agree
-from tests.support.hospital.copies import read_split
 from tests.support.hospital.federations import (
     list_events,
     make_private,
@@ -125,21 +125,30 @@ def test_restore_deletes_withdrawn_and_recalled_images_again(
     assert not any(PATIENT.encode() in file.read_bytes() for file in list_files(site.folder))
 
 
-def test_decisions_of_version_0_4_0_move_into_ledger(site: Site) -> None:
+def test_withdrawal_that_only_the_index_knows_is_copied_to_ledger(site: Site) -> None:
     with open_bench(site.folder, key=site.secret) as bench:  # it writes only the index
         withdraw(bench.store)
-    (site.folder / "consents").mkdir()
-    declined = DeclinedExperiment(fingerprint=bytes(32), cards=())
-    (site.folder / "consents/one.declined").write_text(declined.model_dump_json())
-    (site.folder / "split.json").write_text('{"mark": "test"}')
     site.open_store().close()
-    for name in ("pacs", "consents"):
-        shutil.rmtree(site.folder / name)
+    shutil.rmtree(site.folder / "pacs")
     with closing(site.open_store()) as store:
         assert store.is_withdrawn(store.pseudonymize_patient(PATIENT), "")
-    assert DecisionStore(site.folder, "one").is_declined
-    assert read_split(site.folder) == {"mark": "test"}
+
+
+@pytest.mark.parametrize("name", ["consents/one.declined", "consents/one.members", "split.json"])
+def test_site_with_decision_file_of_version_0_4_0_is_refused(site: Site, name: str) -> None:
+    (site.folder / "consents").mkdir()
+    (site.folder / name).write_text("{}")
+    with pytest.raises(CheckpointError, match=codes.INCOMPATIBLE_VERSION):
+        read_decisions(site, "declined")
+    with pytest.raises(CheckpointError, match=codes.INCOMPATIBLE_VERSION):
+        release(site, "one", make_cohort([0]))
+    assert (site.folder / name).exists()
+
+
+def test_site_without_stamp_of_original_holds_releases(site: Site) -> None:
     assert not detect_restore(site)
+    site.secret_file.with_name("original").unlink()
+    assert detect_restore(site)
 
 
 def test_backup_of_running_intake_holds_no_identity(site: Site, tmp_path: Path) -> None:
