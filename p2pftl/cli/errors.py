@@ -27,11 +27,6 @@ DEBUG_VARIABLE = "P2PFTL_DEBUG"
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 PATH_ERRNOS = (errno.ENAMETOOLONG, errno.ELOOP)
 MAX_NAME_LENGTH = 60
-REMOVED_COMMANDS = {
-    "sweep": "use `p2pftl compare` with the same options, including --grid",
-    "twin dose": "use `p2pftl twin show RUN_OR_DIR NAME`, which ends with the doses",
-}
-"""What to do instead of each removed command. A subcommand is written as "GROUP NAME"."""
 
 
 def _hide_flag_types(command: Any, ctx: Any) -> None:
@@ -65,14 +60,6 @@ class ErrorHandlingGroup(TyperGroup):
         _hide_flag_types(self, ctx)
         _share_verbose(self)
         return super().parse_args(ctx, args)
-
-    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        for command, fix in REMOVED_COMMANDS.items():
-            words = command.split()
-            if args[: len(words)] == words:
-                problem = f"the command `p2pftl {command}` was removed"
-                raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
-        return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
         ctx.with_resource(show_notices())  # on one stack with -v, so that both unwind in order

@@ -257,9 +257,6 @@ def read_architecture(
         ScenarioError: E1xx
     """
     value = {key: card.get(key) for key in ("task", "model")}
-    if card["task"].get("use") == "detection":
-        # Older files lack this key, and their threshold was chosen for scores without objectness.
-        value["task"] = {"objectness": False, **card["task"]}
     try:
         found: _Architecture = parse_dataclass(_Architecture, value, folder)
     except ValidationError as error:

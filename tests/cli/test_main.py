@@ -15,7 +15,7 @@ import typer
 from typer.testing import CliRunner
 
 from p2pftl import __version__
-from p2pftl.cli.errors import REMOVED_COMMANDS, ErrorHandlingGroup
+from p2pftl.cli.errors import ErrorHandlingGroup
 from p2pftl.cli.main import app
 from p2pftl.core.errors import ScenarioError, UsageError
 from tests.support.cli.output import plain
@@ -372,13 +372,6 @@ def test_cli_emits_no_color_codes_when_output_is_piped() -> None:
     assert "\x1b" not in found.stderr + found.stdout
     assert found.stderr.count("\n") == 1
     assert "\x1b" not in run_in_new_process("validate", "nowhere.yaml").stderr
-
-
-@pytest.mark.parametrize("command", REMOVED_COMMANDS)
-def test_removed_command_is_refused_with_its_replacement(command: str) -> None:
-    code, _, error = run_command(*command.split(), "file", "--some-option")
-    assert (code, error.split()[0]) == (2, "E613")
-    assert REMOVED_COMMANDS[command] in error
 
 
 @pytest.mark.parametrize("choice", ["--methods=gossip,local", "--variants=alone"])

@@ -7,7 +7,6 @@ import re
 from pathlib import Path
 from typing import Any
 
-import msgpack
 import numpy as np
 import pytest
 import yaml
@@ -21,7 +20,6 @@ from p2pftl.experiments.runner.model_card import (
     add_privacy_and_caveats_to_cards,
 )
 from p2pftl.reporting.report.pages.verdict import assess_run
-from p2pftl.reporting.results.event_log import read_events
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.federation import build_federation
@@ -121,14 +119,6 @@ def test_networked_multilabel_or_regression_run_matches_simulation(
     live = json.loads((tmp_path / "live/summary.json").read_text("utf-8"))
     assert live["peer_weights"] == simulated["peer_weights"]
     assert live["evaluation"]["benefit"] == simulated["evaluation"]["benefit"]
-
-
-def test_reading_old_event_log_skips_obsolete_event_type(tmp_path: Path) -> None:
-    fields = {"t": 0, "twin": "west", "round": 0, "patients": 9}
-    old = 0.0, "HeadChosen", fields | {"head": "own"}
-    new = 1.0, "PeersWeighted", fields | {"weights": {}, "is_personalised": False}
-    (tmp_path / "log").write_bytes(msgpack.packb(old) + msgpack.packb(new))
-    assert [wall for wall, _ in read_events(tmp_path / "log")] == [1.0]
 
 
 def add_targets(table: Path, task: str) -> dict[str, Any]:

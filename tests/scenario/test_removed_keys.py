@@ -15,24 +15,17 @@ from p2pftl.scenario.removed_keys import REMOVED_KEYS
 from tests.support.scenario.scenario_text import Refusal, Write
 
 TASK_OF_SOURCE = {"volumes": "segmentation"}
-METHOD_OF_POLICY = {"lda": "gossip_lda", "clustered": "clustered"}
 
 
 def make_keys(name: str, value: object = None) -> dict[str, str]:
-    """Return scenario keys with the section of a removed key, and with its value if given."""
-    section, key = name.split(".")
-    policy = REMOVED_KEYS[name].policies[0]
-    content = {} if value is None else {key: value}
-    if policy:
-        content["use"] = policy
-    if section == "data":
-        content["path"] = "."
-        return {"data": json.dumps(content), "task": TASK_OF_SOURCE.get(policy, "classification")}
-    text = json.dumps([content] if section == "metrics" else content)
-    return {"method": METHOD_OF_POLICY.get(policy, "gossip"), section: text}
+    """Return scenario keys with a data source that had a removed key, and its value if given."""
+    source = REMOVED_KEYS[name].sources[0]
+    content = {} if value is None else {name: value}
+    data = {"use": source, "path": ".", **content}
+    return {"data": json.dumps(data), "task": TASK_OF_SOURCE.get(source, "classification")}
 
 
-@pytest.mark.parametrize("name", [name for name, key in REMOVED_KEYS.items() if key.harmless])
+@pytest.mark.parametrize("name", REMOVED_KEYS)
 def test_removed_key_with_harmless_value_is_ignored(name: str, write: Write) -> None:
     expected = load_scenario(write(**make_keys(name)))
     for value in REMOVED_KEYS[name].harmless:
@@ -42,34 +35,19 @@ def test_removed_key_with_harmless_value_is_ignored(name: str, write: Write) -> 
 @pytest.mark.parametrize("name", REMOVED_KEYS)
 def test_removed_key_with_other_value_is_refused_with_its_fix(name: str, refusal: Refusal) -> None:
     error = refusal(**make_keys(name, 77))
-    assert (error.code, error.fix) == ("E109", REMOVED_KEYS[name].fix)
+    assert error.code == "E109"
+    assert "p2pftl import" in error.fix
     assert "s.yaml:" in error.where
 
 
 def test_removed_key_is_not_dropped_from_another_policy(refusal: Refusal) -> None:
-    assert refusal(aggregator="{use: median, iterations: 8}").code == "E109"
-
-
-@pytest.mark.parametrize(
-    ("setting", "replacement"),
-    [
-        ("transfer=fedprox", "proximal"),
-        ("transfer={use: fedprox, mu: 0.1}", "proximal"),
-        ("knowledge=scaffold", "algorithm"),
-    ],
-)
-def test_policy_under_its_former_key_is_refused_with_the_new_key(
-    setting: str, replacement: str, refusal: Refusal
-) -> None:
-    error = refusal(overrides=(setting,))
-    assert error.code == "E126"
-    assert replacement in error.fix
+    assert refusal(data="{use: synthetic_ct, folders: class}").code == "E109"
 
 
 def test_site_reads_terms_of_finished_experiment_without_removed_keys(tmp_path: Path) -> None:
     (tmp_path / TERMS_FOLDER).mkdir()
-    (tmp_path / TERMS_FOLDER / SCENARIO_ENTRY).write_text("training: {own_prior: true, batch: 4}")
-    assert read_extracted_terms(tmp_path)[0] == {"training": {"batch": 4}}
+    (tmp_path / TERMS_FOLDER / SCENARIO_ENTRY).write_text("data: {use: images, folders: class}")
+    assert read_extracted_terms(tmp_path)[0] == {"data": {"use": "images"}}
 
 
 def test_run_of_earlier_release_is_not_resumed(tmp_path: Path) -> None:

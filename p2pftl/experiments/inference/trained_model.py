@@ -101,11 +101,7 @@ class TrainedModel:
         state = network.module.state_dict()
         constants = (self.tensors.keys() & state.keys()) - set(layout.names)
         shapes = dict(zip(layout.names, layout.shapes, strict=True))
-        # Files of release 0.3.0 have no integer buffers.
-        tensors = {
-            name: network.module.get_buffer(name).numpy() for name, _ in layout.integer_buffers
-        }
-        tensors |= self.tensors
+        tensors = dict(self.tensors)
         if self.task.has_private_heads:
             last = tensors.keys() & layout.names[-2:]
             tensors |= {name: tensors[name][: len(self.data.classes)] for name in last}

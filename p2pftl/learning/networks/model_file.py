@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 CARD_KEY = "p2pftl"  # one entry, because safetensors writes several in random order
 CARD_FORMAT = 1
+# Their cards have the same format number, but lack keys whose defaults would change predictions.
+_OLD_VERSIONS = ("0.1.", "0.2.", "0.3.", "0.4.")
 BACKBONE_FOLDER = "backbone"
 LORA_SCALE = "lora_scale"
 """Name of the buffer of a layer with LoRA that holds alpha / rank."""
@@ -84,7 +86,7 @@ def read_model_file(path: Path) -> tuple[ModelCard, dict[str, Vector]]:
         raise CheckpointError(
             codes.RUN_NOT_FOUND, "the path is not a p2pftl model file", where=str(path), fix=fix
         )
-    if card.get("format") != CARD_FORMAT:
+    if card.get("format") != CARD_FORMAT or str(card.get("version")).startswith(_OLD_VERSIONS):
         fix = f"read it with p2pftl {card.get('version')}"
         raise CheckpointError(
             codes.INCOMPATIBLE_VERSION,

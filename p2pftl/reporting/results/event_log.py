@@ -24,7 +24,6 @@ from p2pftl.core.events import Event
 EVENTS_FILE = "events.msgpack"
 MAX_EVENT_BYTES = 1 << 28  # the plan of 10,000 twins takes a tenth of it
 DIGEST_BYTES = 16
-_RETIRED_EVENTS = ("HeadChosen", "OwnPriorCompared", "OwnPredictionsRecorded")
 
 
 class EventDigest:
@@ -243,8 +242,7 @@ def read_events(path: Path) -> Iterator[tuple[float, Event]]:
             ) as error:
                 raise _make_read_error(path, count + 1) from error
             count += 1
-            if not _is_retired_event(item):
-                yield _decode_event(item, path, count)
+            yield _decode_event(item, path, count)
 
 
 def compute_event_digest(stream: Iterable[Event]) -> str:
@@ -253,11 +251,6 @@ def compute_event_digest(stream: Iterable[Event]) -> str:
     for event in stream:
         digest.add_event_bytes(events.serialize_for_run_hash(event, events.pack_event(event)))
     return digest.hexdigest
-
-
-def _is_retired_event(item: object) -> bool:
-    """Return whether a log entry is an event of an earlier version that no longer exists."""
-    return isinstance(item, tuple) and len(item) > 1 and item[1] in _RETIRED_EVENTS
 
 
 def _decode_event(item: Any, path: Path, count: int) -> tuple[float, Event]:
@@ -273,7 +266,7 @@ def _make_read_error(path: Path, count: int) -> CheckpointError:
         codes.INCOMPATIBLE_VERSION,
         f"event {count} cannot be read",
         where=str(path),
-        fix="check whether the event log was written by a newer p2pftl",
+        fix="check whether the event log was written by another version of p2pftl",
     )
 
 

@@ -101,8 +101,7 @@ class PlanInfo:
     def from_mapping(cls, facts: Plain) -> PlanInfo:
         """Parse the `facts` mapping of a `RunPlanned` event, ignoring unknown keys."""
         twins = {name: _fill(TwinPlanInfo, twin) for name, twin in facts.get("twins", {}).items()}
-        privacy = facts.get("privacy") or facts.get("dp_sgd")  # its name in version 0.2.0
-        return _fill(PlanInfo, {**facts, "twins": twins, "privacy": privacy})
+        return _fill(PlanInfo, {**facts, "twins": twins})
 
     def get_twin(self, name: str) -> TwinPlanInfo:
         """Return the plan details of a twin, or defaults if the twin is not in the plan."""

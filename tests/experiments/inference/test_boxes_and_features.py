@@ -102,20 +102,18 @@ def test_detector_trained_on_png_rejects_dicom_input(detector: p2pftl.Run, tmp_p
 
 
 @pytest.mark.slow
-def test_detector_saved_without_objectness_key_keeps_its_scores_and_threshold(
+def test_detector_saved_without_objectness_keeps_its_scores_and_threshold(
     detector: p2pftl.Run, tmp_path: Path
 ) -> None:
     assert load_model(detector.path / "models/ct-01.safetensors").task.objectness
     task = SMALL_DETECTOR | {"objectness": False}
     run = train(tmp_path / "run", write_coco(tmp_path), task=task, evaluate={"threshold": 0.7})
     card, tensors = read_model_file(run.path / "models/ct-01.safetensors")
-    del card["task"]["objectness"]
-    save_file(tensors, file := tmp_path / "old.safetensors", {CARD_KEY: json.dumps(card)})
-    old = load_model(file)
-    assert old.self_check_difference < 1e-5
-    assert old.threshold == 0.7
+    saved = load_model(run.path / "models/ct-01.safetensors")
+    assert saved.self_check_difference < 1e-5
+    assert saved.threshold == 0.7
     card["task"]["objectness"] = True
-    save_file(tensors, file, {CARD_KEY: json.dumps(card)})
+    save_file(tensors, file := tmp_path / "changed.safetensors", {CARD_KEY: json.dumps(card)})
     with pytest.raises(P2pftlError, match="E502"):
         load_model(file)
 

@@ -10,8 +10,10 @@ import pytest
 from safetensors.numpy import save_file
 
 from p2pftl.core import codes
-from p2pftl.core.errors import ScenarioError
+from p2pftl.core.errors import CheckpointError, ScenarioError
+from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.learning.networks.model_file import encode_card, read_model_file
+from p2pftl.reporting.results.event_log import read_events
 from p2pftl.scenario.load import load_scenario
 from tests.support.hospital.nodes import p2pftl, write_pictures
 from tests.support.runs import CliResult, run_locally, write_scenario
@@ -89,29 +91,22 @@ def test_gossip_lda_finishes_with_a_scripted_attacker(tmp_path: Path, attack: st
     assert ran.summary["records"]["ct-01"]["used"] >= 3
 
 
-def test_run_folder_of_0_4_0_with_class_prior_can_still_be_used(tmp_path: Path) -> None:
+def test_model_scenario_and_events_of_0_4_0_are_refused(tmp_path: Path) -> None:
     folder = run(tmp_path, "--no-report").folder
-    scenario = folder / "scenario.yaml"
-    text = scenario.read_text()
-    scenario.write_text(text.replace("\ntraining:\n", "\ntraining:\n  own_prior: true\n"))
-    with (folder / "events.msgpack").open("r+b") as log:
-        entries = list(msgpack.Unpacker(log, strict_map_key=False))
-        entries[0][2]["facts"]["model"] |= {"digest": "0" * 16, "shared": 18915, "behind": 18915}
-        log.seek(0)
-        log.writelines(map(msgpack.packb, entries))
-        for kind in ("OwnPriorCompared", "OwnPredictionsRecorded"):
-            log.write(msgpack.packb((0.0, kind, {"t": 0.0, "twin": "ct-01", "round": 0})))
     model = folder / "models/ct-01.safetensors"
     card, tensors = read_model_file(model)
-    save_file(tensors, model, encode_card({**card, "own_prior": [0.8, 0.1, 0.1]}, tensors))
+    save_file(tensors, model, encode_card({**card, "version": "0.4.0"}, tensors))
+    result = p2pftl(tmp_path, "predict", model, "ct/a", "--out=a.csv")
+    assert result.exit_code == 2
+    assert codes.INCOMPATIBLE_VERSION in result.output
 
-    for words in (
-        ("report", folder),
-        ("evaluate", model, folder),
-        ("predict", model, "ct/a", "--out=a.csv"),
-    ):
-        result = p2pftl(tmp_path, *words)
-        assert result.exit_code == 0, result.output
-    assert "prior" not in (tmp_path / "a.csv").read_text().splitlines()[0]
-    with pytest.raises(ScenarioError, match=codes.UNKNOWN_KEY):  # a new run cannot have a prior
-        load_scenario(scenario)
+    scenario = folder / "scenario.yaml"
+    text = scenario.read_text()
+    scenario.write_text(text.replace("\ntraining:\n", "\ntraining:\n  own_prior: false\n"))
+    with pytest.raises(ScenarioError, match=codes.UNKNOWN_KEY):
+        restore_plan(folder)
+
+    with (folder / "events.msgpack").open("ab") as log:
+        log.write(msgpack.packb((0.0, "OwnPriorCompared", {"t": 0.0, "twin": "ct-01"})))
+    with pytest.raises(CheckpointError, match=codes.INCOMPATIBLE_VERSION):
+        list(read_events(folder / "events.msgpack"))
