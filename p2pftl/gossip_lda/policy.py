@@ -183,12 +183,10 @@ class LdaHead(ParameterExtension):
             problem = "gossip_lda supports privacy only for classification"
             fix = "use method: gossip_exact, which trains with DP-SGD, or remove privacy"
             yield Conflict("privacy", problem, fix)
-        if self.privacy and self.min_images_per_class > 1:
-            leak = "one patient could decide whether a whole class is sent"
-            yield make_privacy_leak_conflict("knowledge.min_images_per_class", leak, "leave it out")
-        if self.privacy and self.min_patients > 1:
-            leak = "members would learn whether a twin has at least min_patients patients"
-            yield make_privacy_leak_conflict("knowledge.min_patients", leak, "leave it out")
+        for key in ("min_images_per_class", "min_patients"):
+            if self.privacy and getattr(self, key) > 1:
+                leak = f"with {key}, one patient could decide whether statistics are sent"
+                yield make_privacy_leak_conflict(f"knowledge.{key}", leak, "leave it out")
         if self.privacy and self.rescan:
             leak = "the rescans would add unclipped terms to each patient's statistics"
             yield make_privacy_leak_conflict("training.rescan", leak, "use model.blur: 1 instead")

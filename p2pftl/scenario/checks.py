@@ -100,9 +100,9 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
         return
     yield from _caused_by("exchange", _check_directions(scenario, topology))
     yield from _check_site_tests(scenario, topology.names)
+    yield from _check_twin_names(scenario, topology.names)
     yield from find_attack_conflicts(scenario, topology.names)
     yield from _caused_by("topology", find_aggregator_conflicts(scenario, topology))
-    yield from _check_twin_names(scenario, topology.names)
     yield from _check_incidents(scenario, topology, text)
     for name in scenario.own_models:
         yield from _check_own_model(scenario, name, text)
@@ -237,12 +237,17 @@ def _check_metrics(scenario: Scenario) -> Iterator[Conflict]:
 
 
 def _check_extension(scenario: Scenario) -> Iterator[Conflict]:
-    """Yield a conflict if the knowledge policy adds parameters that the task cannot use."""
-    if has_extra_parameters(scenario.knowledge) and not scenario.task.applies_extensions:
-        name = get_policy_name(scenario.knowledge)
-        problem = f"{name} adds parameters to the model, which a custom build_task does not apply"
-        fix = "leave it out, or derive the task from NetworkTask and override build_learner instead"
-        yield Conflict("knowledge", problem, fix)
+    """Yield a conflict for each policy that extends a learner which the task builds itself."""
+    extends_learner = {
+        "knowledge": has_extra_parameters(scenario.knowledge),
+        "algorithm": scenario.algorithm is not None,
+    }
+    for key, extends in extends_learner.items():
+        if extends and not scenario.task.applies_extensions:
+            name = get_policy_name(getattr(scenario, key))
+            problem = f"{name} changes local training, which a custom build_task does not allow"
+            fix = "leave it out, or derive the task from NetworkTask and override build_learner"
+            yield Conflict(key, problem, fix)
 
 
 def _check_data_kind(scenario: Scenario) -> Iterator[Conflict]:
@@ -316,12 +321,10 @@ def _check_plain_keys(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[C
     if scenario.fine_tune >= scenario.rounds:
         problem = f"fine-tuning would take all {scenario.rounds} rounds, leaving none for exchange"
         yield Conflict("fine_tune", problem, "use a smaller number, or more rounds")
-    if scenario.fine_tune and scenario.stop is not None:
-        problem = "early stopping would skip the fine-tuning rounds at the end of the run"
-        yield Conflict("stop", problem, "leave out stop or fine_tune")
-    if scenario.fine_tune and scenario.duration is not None:
-        problem = "a time limit would skip the fine-tuning rounds at the end of the run"
-        yield Conflict("duration", problem, "leave out duration or fine_tune")
+    for key in ("stop", "duration"):
+        if scenario.fine_tune and getattr(scenario, key) is not None:
+            problem = f"`{key}` could end the run before its fine-tuning rounds, which come last"
+            yield Conflict(key, problem, f"leave out {key} or fine_tune")
     for key in ("device", "arrivals"):
         if scenario.data.permuted_labels and getattr(scenario, key) is not None:
             problem = f"{key} cannot be combined with data.permuted_labels, which needs fixed data"
@@ -448,25 +451,24 @@ def _check_site_tests(scenario: Scenario, twins: Sequence[str]) -> Iterator[Conf
 
 
 def _check_twin_names(scenario: Scenario, twins: tuple[str, ...]) -> Iterator[Conflict]:
-    for name in scenario.twins:
-        if name not in (*twins, *scenario.data.left_out_sites):
-            problem = "the topology has no such twin"
-            fix = _suggest_twin(name, twins)
-            yield Conflict(("twins", name), problem, fix, codes.UNKNOWN_TWIN, key=True)
-    for path, names in (
-        (("uplink", "twins"), scenario.uplink.twins),
-        (("data", "labelled_patients"), scenario.data.labelled_patients),
-    ):
-        for name in names:
+    """Check that every twin that a setting names is in the topology."""
+    data = scenario.data
+    sections = {
+        ("twins",): [name for name in scenario.twins if name not in data.left_out_sites],
+        ("uplink", "twins"): list(scenario.uplink.twins),
+        ("data", "labelled_patients"): list(data.labelled_patients),
+    }
+    lists: dict[KeyPath, Sequence[str]] = {("data", "permuted_labels"): data.permuted_labels}
+    for index, scripted in enumerate(scenario.attacks):
+        lists["attacks", index, "twins"] = scripted.twins
+    for path, names in (*sections.items(), *lists.items()):
+        is_key = path in sections
+        for index, name in enumerate(names):
             if name not in twins:
-                problem = "the topology has no such twin"
+                place = (*path, name if is_key else index)
+                problem = f"the topology has no twin {name}"
                 fix = _suggest_twin(name, twins)
-                yield Conflict((*path, name), problem, fix, codes.UNKNOWN_TWIN, key=True)
-    for index, name in enumerate(scenario.data.permuted_labels):
-        if name not in twins:
-            problem = f"the topology has no twin {name}"
-            fix = _suggest_twin(name, twins)
-            yield Conflict(("data", "permuted_labels", index), problem, fix, codes.UNKNOWN_TWIN)
+                yield Conflict(place, problem, fix, codes.UNKNOWN_TWIN, key=is_key)
 
 
 def _check_incidents(

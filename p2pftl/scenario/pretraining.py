@@ -92,16 +92,12 @@ def find_weights_conflicts(scenario: Scenario) -> Iterator[Conflict]:
     model = scenario.model
     weights = scenario.weights
     refuse = partial(Conflict, scenario.weights_key, code=codes.INVALID_WEIGHTS)
-    if model.weights in _TORCHVISION_WEIGHTS:
-        name = model.backbone.removeprefix("torchvision.models:")
-        if model.backbone == "compact":
-            problem = "there are no torchvision weights for the compact backbone"
-            fix = "use SYNTHETIC_CT_V2, null, a .safetensors file or another backbone"
-            yield Conflict("model.weights", problem, fix, codes.INVALID_WEIGHTS)
-        elif not name.isidentifier():
-            problem = "torchvision has weights for its own networks only"
-            fix = "use null or a .safetensors file"
-            yield Conflict("model.weights", problem, fix, codes.INVALID_WEIGHTS)
+    name = model.backbone.removeprefix("torchvision.models:")
+    is_torchvision = model.backbone != "compact" and name.isidentifier()
+    if model.weights in _TORCHVISION_WEIGHTS and not is_torchvision:
+        problem = f"torchvision has weights for its own networks only, not for {model.backbone}"
+        fix = "use null, a .safetensors file, or SYNTHETIC_CT_V2 for the compact backbone"
+        yield Conflict("model.weights", problem, fix, codes.INVALID_WEIGHTS)
     if model.head and model.weights is None:
         problem = "the head is taken from model.weights, which is not set"
         yield Conflict("model.head", problem, "set model.weights, or leave `head` out")

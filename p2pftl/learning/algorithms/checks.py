@@ -28,10 +28,6 @@ def find_algorithm_conflicts(scenario: Any) -> Iterator[Conflict]:
     name = get_policy_name(algorithm)
     for problem, fix in _find_definition_errors(algorithm):
         yield Conflict("algorithm", f"{name} {problem}", fix, codes.USER_CODE_FAILED)
-    if not scenario.task.applies_extensions:
-        problem = f"{name} changes local training, which a custom build_task does not allow"
-        fix = "leave it out, or derive the task from NetworkTask and override build_learner instead"
-        yield Conflict("algorithm", problem, fix, cause="task")
     if scenario.knowledge:
         problem = f"{name} and {get_policy_name(scenario.knowledge)} both change local training"
         fix = "use a method without a knowledge policy, such as fedavg or gossip"

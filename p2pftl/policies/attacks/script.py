@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from p2pftl.core import codes
-from p2pftl.core.errors import ScenarioError, suggest_name
+from p2pftl.core.errors import ScenarioError
 from p2pftl.core.events.facts import StoredPlanInfo
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.plugins.requirements import Conflict
@@ -20,14 +20,10 @@ def find_attack_conflicts(scenario: Any, twins: Sequence[str]) -> Iterator[Confl
     has_classes = scenario.task.is_classifier and not isinstance(scenario.data.source, Domains)
     for index, scripted in enumerate(scenario.attacks):
         for place, name in enumerate(scripted.twins):
-            path = ("attacks", index, "twins", place)
-            if name not in twins:
-                problem = f"the topology has no twin {name}"
-                yield Conflict(path, problem, suggest_name(name, twins), codes.UNKNOWN_TWIN)
-            elif name in scripted.twins[:place]:
-                yield Conflict(
-                    path, f"{name} is listed twice", "list each twin once", codes.UNKNOWN_TWIN
-                )
+            if name in scripted.twins[:place]:
+                path = ("attacks", index, "twins", place)
+                problem = f"{name} is listed twice"
+                yield Conflict(path, problem, "list each twin once", codes.UNKNOWN_TWIN)
         if scripted.attack.needs_classes and not has_classes:
             name = get_policy_name(scripted.attack)
             problem = f"the attack {name} requires class labels that all twins have in common"

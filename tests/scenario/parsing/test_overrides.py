@@ -94,7 +94,7 @@ def test_cli_override_with_empty_value_sets_null(write: Write) -> None:
         ("name=!!str x", "E116", "tags"),
         ("rounds=1\n---\n2", "E106", "second document"),
         ("topology.use=rng", "E126", "did you mean ring?"),
-        ("twins.ct-77.dose=1", "E120", "no such twin"),
+        ("twins.ct-77.dose=1", "E120", "no twin ct-77"),
     ],
 )
 def test_invalid_cli_override_error_points_to_option_not_file(
