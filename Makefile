@@ -9,7 +9,7 @@ DEV := $(VENV)/dev-ready
 UV ?= $(shell command -v uv)
 # PyTorch's build: `auto` (without a GPU, the CPU build), `default`, or a backend of uv such as `cpu`.
 TORCH ?= auto
-INSTALL := @$(BIN)/python recipes/install.py --torch $(or $(TORCH),auto) --uv '$(UV)' -- --constraint constraints.txt
+INSTALL := @$(BIN)/python .ci/install.py --torch $(or $(TORCH),auto) --uv '$(UV)' -- --constraint constraints.txt
 # With PYTHONDONTWRITEBYTECODE, as in many containers, each actor would compile the package anew.
 COMPILE := $(BIN)/python -m compileall -q p2pftl
 OUT ?=

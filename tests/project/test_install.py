@@ -20,7 +20,7 @@ import pytest
 import trustme
 from uv import find_uv_bin
 
-SCRIPT = Path(__file__).parents[2] / "recipes" / "install.py"
+SCRIPT = Path(__file__).parents[2] / ".ci" / "install.py"
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a CUDA build")
 

@@ -15,7 +15,7 @@ from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.scanner.synthetic.sources.phantom_cache import SyntheticSource
 from p2pftl.scenario.load import load_scenario
-from recipes.compact_ct.__main__ import BUNDLED_FILE, SCENARIO
+from tests.learning.networks.compact_ct.__main__ import BUNDLED_FILE, SCENARIO
 
 ROOT = Path(__file__).parents[3]
 NAME = "SYNTHETIC_CT_V2"

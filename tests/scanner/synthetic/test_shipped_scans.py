@@ -12,9 +12,9 @@ from p2pftl.scanner.synthetic.sources.shipped_scans import ARCHIVE, read_shipped
 from p2pftl.scanner.synthetic.sources.thorax import STEPS_PER_HU
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from recipes.quickstart_scans import SCENARIO, list_quickstart_cases, render_scans
+from tests.scanner.synthetic.quickstart_scans import SCENARIO, list_quickstart_cases, render_scans
 
-STALE = "run python -m recipes.quickstart_scans"
+STALE = "run python -m tests.scanner.synthetic.quickstart_scans"
 
 
 def test_archive_holds_every_scan_of_the_quickstart_in_5_megabytes() -> None:

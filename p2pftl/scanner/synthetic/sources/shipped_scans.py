@@ -2,7 +2,7 @@
 
 It holds the quickstart's DICOM files, which take a minute of CPU time to render and scan. A case is
 stored under the name of its cache folder, which is a hash of its seed and settings. Any other seed
-or scanner is therefore rendered. `python -m recipes.quickstart_scans` writes the archive.
+or scanner is therefore rendered. tests/scanner/synthetic/quickstart_scans.py writes the archive.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Render the quickstart's scans again: python -m recipes.quickstart_scans [--out FILE]."""
+"""Render the quickstart's scans again.
+
+python -m tests.scanner.synthetic.quickstart_scans [--out FILE]
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from p2pftl.scanner.synthetic.sources.shipped_scans import ARCHIVE, ShippedScan,
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 
-SCENARIO = Path(__file__).parents[1] / "scenarios" / "quickstart.yaml"
+SCENARIO = Path(__file__).parents[3] / "scenarios" / "quickstart.yaml"
 
 
 def list_quickstart_cases() -> list[SyntheticCaseSpec]:

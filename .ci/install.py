@@ -1,6 +1,6 @@
 """Install packages for the Makefile, with the smallest build of PyTorch that suits this machine.
 
-    python recipes/install.py [--torch auto|default|cpu|cu130|...] [--uv PATH] -- PIP_ARGUMENTS
+    python .ci/install.py [--torch auto|default|cpu|cu130|...] [--uv PATH] -- PIP_ARGUMENTS
 
 PyTorch's default build brings 4 GB of CUDA libraries. Its CPU build comes from PyTorch's own index,
 which uv knows. This script runs before anything is installed, so it uses only the standard library.

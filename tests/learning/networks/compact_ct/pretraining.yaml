@@ -1,5 +1,5 @@
 # Trains the weights SYNTHETIC_CT_V2: any opacity against normal lung, with all four built-in kernels.
-# Run it with: python -m recipes.compact_ct
+# Run it with: python -m tests.learning.networks.compact_ct
 name: compact-ct
 seed: 1001
 rounds: 12

@@ -1,4 +1,7 @@
-"""Train the weights SYNTHETIC_CT_V2 again: python -m recipes.compact_ct [--out FOLDER]."""
+"""Train the weights SYNTHETIC_CT_V2 again.
+
+python -m tests.learning.networks.compact_ct [--out FOLDER]
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,0 @@
-"""Recipes that train the weights which are bundled with p2pftl."""
