@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pkgutil
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -21,6 +23,16 @@ def test_core_modules_do_not_import_heavy_dependencies() -> None:
         "print({'ray', 'rich', 'pydantic', 'typer', 'torch'} & set(sys.modules))"
     )
     assert subprocess.check_output([sys.executable, "-c", program], text=True).strip() == "set()"
+
+
+def test_every_part_of_a_divided_package_has_a_layer() -> None:
+    root = Path(__file__).parents[2]
+    settings = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))
+    contract = settings["tool"]["importlinter"]["contracts"][0]
+    layers = {name for layer in contract["layers"] for name in layer.split(" | ")}
+    for package in contract["exhaustive_ignores"]:
+        parts = pkgutil.iter_modules([root / "p2pftl" / package])
+        assert {f"{package}.{part.name}" for part in parts} <= layers
 
 
 @pytest.mark.parametrize(
