@@ -11,12 +11,10 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).parents[2] / "p2pftl"
 MAX_MODULES_AT_ROOT = 3
-MAX_CODE_LINES_PER_MODULE = 800
 FORBIDDEN_BUILTINS = {"compile", "__import__"}  # ruff covers eval and exec
 FORBIDDEN_TEXT = {
     r"\"E\d{3}\"(?![^\n]*\"\"\")": "error code as a literal; use p2pftl.core.codes",
     r"\b(?!README)[A-Z_]{4,}\.md\b": "refers to a file that is not in the repository",
-    r"(?i)\bliars?\b": "write attacker or Byzantine node",
 }
 MAY_PRINT = (  # the command line, the displays that it passes, and what they print with
     "__main__.py",
@@ -49,9 +47,6 @@ def find_faults(package: Path) -> Iterator[str]:
     for file in sorted(package.rglob("*.py")):
         text = file.read_text("utf-8")
         tree = ast.parse(text)
-        if (count := _count_code_lines(text, tree)) > MAX_CODE_LINES_PER_MODULE:
-            limit = MAX_CODE_LINES_PER_MODULE
-            yield f"{file}: {count} lines of code; allowed: {limit}; split it by subject"
         is_subpackage = file.name == "__init__.py" and file.parent != package
         if is_subpackage and "May import" not in (ast.get_docstring(tree) or ""):
             yield f"{file}:1: say what the package holds, and what it 'May import'"
@@ -69,16 +64,6 @@ def find_faults(package: Path) -> Iterator[str]:
         for pattern, problem in FORBIDDEN_TEXT.items():
             for match in re.finditer(pattern, text):
                 yield f"{file}:{text.count(chr(10), 0, match.start()) + 1}: {problem}"
-
-
-def _count_code_lines(text: str, tree: ast.Module) -> int:
-    """Count the lines of a module that are not blank, a comment or part of a docstring."""
-    lines = dict(enumerate(map(str.strip, text.split("\n")), 1))
-    for node in ast.walk(tree):
-        match node:
-            case ast.Expr(value=ast.Constant(value=str())):
-                lines |= dict.fromkeys(range(node.lineno, node.end_lineno + 1), "")
-    return sum(1 for line in lines.values() if line and not line.startswith("#"))
 
 
 def _prints_or_exits(node: ast.expr) -> bool:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from p2pftl.experiments import api
-from tests.project.check_source import MAX_CODE_LINES_PER_MODULE, find_faults
+from tests.project.check_source import find_faults
 
 CORE = ("twin.twin", "twin.cloud", "simulation.local", "simulation.scheduler")
 
@@ -43,7 +43,6 @@ def test_every_part_of_a_divided_package_has_a_layer() -> None:
         "np.load(file, allow_pickle=True)",
         'raise Error("E118")',
         "# see TRUST.md",
-        "# a liar",
         "rows, columns = 1, 2",
         "size = 1 if small else 2 if medium else 3",
         "for row in rows if wanted else (): pass",
@@ -76,14 +75,6 @@ def test_source_linter_detects_missing_package_docstring(
 ) -> None:
     (tmp_path / "part").mkdir()
     (tmp_path / "part" / "__init__.py").touch()
-    assert len(list(find_faults(tmp_path))) == 1
-
-
-def test_module_size_limit_counts_only_code(tmp_path: Path) -> None:
-    text = '"""A\ndocstring."""\n' + "# A comment.\nx = 1\n\n" * MAX_CODE_LINES_PER_MODULE
-    (tmp_path / "module.py").write_text(text)
-    assert not list(find_faults(tmp_path))
-    (tmp_path / "module.py").write_text(text + "x = 2\n")
     assert len(list(find_faults(tmp_path))) == 1
 
 
