@@ -272,8 +272,7 @@ def record_series_splits(store: StudyStore, twin: str, shard: Shard) -> None:
 
 def _make_row(series: LabelledSeries, twin: str, *, by_mask: bool) -> dict[str, str]:
     # As for folder sources, the split and the privacy budget depend on the PatientID alone. The
-    # issuer may be missing, or one person may have the same id from two issuers. Patients stored
-    # before issuers were read thus keep their split and budget.
+    # issuer may be missing, or one person may have the same id from two issuers.
     patient = remove_issuer_suffix(series.patient)
     if by_mask:
         image = f"studies/{twin}/{series.key}"

@@ -28,7 +28,6 @@ class PhantomInterior:
     """The structures found inside a phantom in one image.
 
     Attributes:
-        core_hu: median within half of the phantom's radius, HU
         outer_hu: median at 70 % of the radius of the water or the module, HU
         clear_mm: radius that is free of wall, air bubble and padding, mm
         has_wall: whether the phantom is a vessel, whose wall is denser than its content
@@ -37,7 +36,6 @@ class PhantomInterior:
         has_water_shell: whether a denser core lies in water-equivalent plastic, like ACR module 2
     """
 
-    core_hu: float
     outer_hu: float
     clear_mm: float
     has_wall: bool
@@ -79,7 +77,6 @@ def detect_phantom_structures(view: PhantomView) -> PhantomInterior:
     has_housing = not is_vessel and _has_housing(view, at, profile)
     outer_mm = 0.7 * (CATPHAN_MODULE_MM if has_housing else clear)
     return PhantomInterior(
-        core_hu=core,
         outer_hu=float(np.median(np.interp(outer_mm + np.arange(-5, 6), at, profile))),
         clear_mm=float(clear),
         has_wall=bool(inner < radius and is_rim_denser),

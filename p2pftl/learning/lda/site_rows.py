@@ -174,13 +174,13 @@ class SiteRows:
             mask[mask] = select_outlier_slices(usable.embeddings, usable.bags)
         return mask
 
-    def mask_evaluation_rows(self, among: RowMask | bool = True) -> RowMask:
+    def mask_evaluation_rows(self) -> RowMask:
         """Select the samples of a limited number of patients per class, for evaluating heads.
 
         Returns:
             A mask of the usable rows of up to `MAX_SCORED_PATIENTS` patients per class.
         """
-        usable = self.mask_usable_rows() & among
+        usable = self.mask_usable_rows()
         chosen = []
         for label in range(self.classes):
             patients = [*dict.fromkeys(self.patients[usable & (self.labels == label)].tolist())]

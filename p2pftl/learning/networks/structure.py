@@ -117,15 +117,10 @@ class NetworkStructure:
     trained: tuple[str, ...] | None = None
 
 
-def read_structure(
-    network: GroupedNetwork, norms: tuple[type[nn.Module], ...] = BATCH_NORMS
-) -> NetworkStructure:
+def read_structure(network: GroupedNetwork) -> NetworkStructure:
     """Return the layer groups and layout that a network declares, without running it.
 
     The layout omits the unread layers, so no transfer policy trains or shares them.
-
-    Args:
-        norms: the layers whose parameters are of the kind "norm"
     """
     prefixes = {prefix: group for group, names in enumerate(network.groups) for prefix in names}
 
@@ -134,7 +129,7 @@ def read_structure(
             name = name.rpartition(".")[0]
         return prefixes.get(name, 0)
 
-    kinds = _list_kinds(network, frozenset(), {}, norms)
+    kinds = _list_kinds(network, frozenset(), {}, BATCH_NORMS)
     names = sorted((name for name in network.state_dict() if name in kinds), key=find_group)
     groups = {path: find_group(path) for path, _ in network.named_modules()}
     layout = _make_layout(network, {name: (kinds[name], find_group(name)) for name in names})
