@@ -10,11 +10,12 @@ from __future__ import annotations
 import argparse
 import json
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 from scipy.special import log_softmax
 
 from p2pftl.core.intervals import compute_auroc
@@ -65,6 +66,26 @@ def list_small_sites(
                 if own.count_patients().all() and test.count_patients().all():
                     break
             yield f"{size} patients", Trial(own, records[:k] + records[k + 1 :], test)
+
+
+def list_labels_of_small_sites(
+    rows: SiteRows, sites: Labels, labels: Sequence[npt.NDArray[np.bool_]]
+) -> Iterator[tuple[str, Trial]]:
+    """Yield a trial for each label of a site with 10 patients, which may lack a label.
+
+    A multi-label task fits each label as two classes, on the same patients.
+    """
+    blocks = [replace(rows, labels=label.astype(np.int64)) for label in labels]
+    generator = np.random.default_rng(1)
+    for name in np.unique(sites):
+        drawn = generator.choice(np.unique(rows.patients[sites == name]), 10, replace=False)
+        is_drawn = np.isin(rows.patients, drawn)
+        others = np.unique(sites[sites != name])
+        for block in blocks:
+            peers = [make_record(block.select_rows(sites == other)) for other in others]
+            test = block.select_rows((sites == name) & ~is_drawn)
+            if test.count_patients().all():
+                yield "10 patients", Trial(block.select_rows(is_drawn), peers, test)
 
 
 def list_skewed_sites(rows: SiteRows) -> Iterator[tuple[str, Trial]]:
@@ -128,6 +149,12 @@ def list_cases(data: Mapping[str, Any]) -> dict[str, Iterator[tuple[str, Trial]]
     values = ((sizes - sizes.mean()) / sizes.std())[:, None]
     diameters = replace(nodules, labels=0 * labels, classes=REGRESSION, values=values)
     shifted = replace(diameters, values=values + vendors[:, None] / 2)
+    findings = [
+        nodules.labels == 1,
+        sizes >= np.log(20),
+        data["lidc_nodules.readers"] == "4",
+        data["lidc_nodules.contrast"] == "1",
+    ]
     return {
         "breast ultrasound": list_small_sites(
             read_rows("breast_us", 2), data["breast_us.site"], TRIALS
@@ -139,6 +166,7 @@ def list_cases(data: Mapping[str, Any]) -> dict[str, Iterator[tuple[str, Trial]]
         "three classes, random sites": list_small_sites(
             radiographs, radiographs.patients % 4, FURTHER_TRIALS
         ),
+        "four labels": list_labels_of_small_sites(nodules, scanners, findings),
         "diameter": list_small_sites(diameters, vendors, FURTHER_TRIALS),
         "diameter, offsets by vendor": list_small_sites(shifted, vendors, FURTHER_TRIALS),
         "two classes": list_skewed_sites(nodules),
