@@ -87,7 +87,8 @@ def test_html_report_contains_all_sections_in_under_400_kb(tmp_path):
     charts = re.findall(r'<svg [^>]*aria-label="([^"]*)"', text)
     assert len(set(charts)) == len(charts) > 6
     headings = re.findall(r'<h2 id="([^"]*)"', text)
-    assert text.count('<details class="section">') == len(headings)
+    assert text.count('<details class="section">') == len(headings) - 1
+    assert re.findall(r' open>\s*<summary><h2 id="([^"]*)"', text) == ["learning-curves"]
     assert headings[-3:] == ["communication", "about-this-run", "glossary"]
 
 
