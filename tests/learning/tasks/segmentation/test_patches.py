@@ -1,7 +1,10 @@
 from __future__ import annotations
 
+import math
+from itertools import product
 from typing import Any
 from unittest.mock import Mock
+from weakref import ref
 
 import numpy as np
 import pytest
@@ -12,12 +15,17 @@ from torch import Tensor
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.result_cache import Predictor
 from p2pftl.learning.tasks.interfaces import Batch
-from p2pftl.learning.tasks.segmentation.patches import extract_input_patch, sample_patches
+from p2pftl.learning.tasks.segmentation.patches import (
+    extract_input_patch,
+    sample_patches,
+    scale_to_window,
+)
 from p2pftl.learning.tasks.segmentation.sliding_window import segment_volumes
 from tests.support.learning.spheres import make_spheres
 from tests.support.stand_in_gpu import use_gpu, use_stand_in_gpu
 
 ROWS = np.array([2, 0])
+CLASSES = 5
 
 
 def draw_patches(*arguments: Any, device: str = "cpu", **options: Any) -> Batch:
@@ -87,6 +95,66 @@ def test_sliding_window_inference_covers_whole_volume_for_any_window_size(
         assert (answer == mask).mean() > 0.98  # noise
 
 
+def segment_at_once(network: Any, cohort: VolumeCohort, window: tuple[int, ...]) -> Any:
+    """Sum the windows of the first volume in one array of probabilities."""
+    volume = cohort.volumes[0]
+    box = (1,) * (3 - len(window)) + window
+    starts = []
+    weights = torch.ones(())
+    for size, side in zip(volume.shape, box, strict=True):
+        room = max(size - side, 0)
+        count = math.ceil(room / max(1, int(0.75 * side))) + 1
+        starts.append([round(k * room / max(count - 1, 1)) for k in range(count)])
+        distance = (torch.arange(side) - (side - 1) / 2) / side
+        weights = weights[..., None] * torch.exp(-8 * distance.square())
+    total = torch.zeros(CLASSES, *np.maximum(volume.shape, box).tolist())
+    for corner in product(*starts):
+        patch = torch.from_numpy(extract_input_patch(volume, corner, window).copy())
+        probabilities = network(scale_to_window(patch[None], cohort.window)).softmax(1)
+        place = map(slice, corner, np.add(corner, box))
+        total[:, *place] += probabilities.reshape(-1, *box) * weights
+    return total.argmax(0)[tuple(map(slice, volume.shape))].numpy()
+
+
+def guess_by_position(patches: Tensor) -> Tensor:
+    """A network whose windows disagree about a voxel, so that every weight and window counts."""
+    positions = torch.arange(patches[0].numel()).reshape(patches.shape[1:])
+    return torch.cat([(k * (positions + 40 * patches)) % 3 for k in range(1, CLASSES + 1)], 1)
+
+
+@pytest.mark.parametrize("shape", [(1, 9, 70), (9, 29, 17), (21, 50, 36)])
+@pytest.mark.parametrize("window", [(16, 24), (64, 64), (8, 16, 16), (16, 8, 40)])
+def test_stitching_band_by_band_equals_summing_the_whole_volume(
+    shape: tuple[int, ...], window: tuple[int, ...]
+) -> None:
+    volume = np.random.default_rng(0).integers(-512, 512, shape, np.int16)
+    cohort = VolumeCohort([volume], [], np.ones((1, 0), bool), (1, 1, 1), (0, 1024), ())
+    (found,) = segment_volumes(guess_by_position, cohort, window)
+    np.testing.assert_array_equal(found, segment_at_once(guess_by_position, cohort, window))
+    assert len(np.unique(found)) == CLASSES
+
+
+@pytest.mark.parametrize(("window", "open_slices"), [((16, 16), 1), ((8, 16, 16), 4)])
+def test_only_few_slices_hold_probabilities_at_a_time(
+    monkeypatch: pytest.MonkeyPatch, window: tuple[int, ...], open_slices: int
+) -> None:
+    volume = np.zeros((50, 88, 16), np.int16)
+    cohort = VolumeCohort([volume], [], np.ones((1, 0), bool), (1, 1, 1), (0, 1024), ())
+    new_zeros = Tensor.new_zeros
+    sums: list[ref[Tensor]] = []
+    sizes = []
+
+    def record_size(like: Tensor, shape: tuple[int, ...]) -> Tensor:
+        zeros = new_zeros(like, shape)
+        sums.append(ref(zeros))
+        sizes.append(sum(alive.numel() for one in sums if (alive := one()) is not None))
+        return zeros
+
+    monkeypatch.setattr(Tensor, "new_zeros", record_size)
+    list(segment_volumes(guess_by_position, cohort, window))
+    assert max(sizes) <= open_slices * volume[0].size * CLASSES
+
+
 def test_neighbouring_slices_become_input_channels_with_edge_padding() -> None:
     volume = np.arange(4, dtype=np.int16)[:, None, None] * np.ones((1, 8, 8), np.int16)
     for z, expected in ((0, [0, 0, 1]), (2, [1, 2, 3]), (3, [2, 3, 3])):
@@ -147,5 +215,5 @@ def test_windows_are_stitched_on_the_gpu_if_they_fit(
         patch.setattr(torch.cuda, "mem_get_info", lambda: (free_bytes, 10**9))
         (found,) = segment_volumes(Predictor(network, "cuda"), cohort, (4, 16, 16))
         assert network.call_args.args[0].is_cuda
-    assert devices == [stitched_on]
+    assert set(devices) == {stitched_on}
     np.testing.assert_array_equal(found, expected)
