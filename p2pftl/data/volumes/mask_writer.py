@@ -40,7 +40,7 @@ from p2pftl.data.npz_file import read_array_shapes
 from p2pftl.data.volumes.dicom_masks import DAMAGES
 from p2pftl.data.volumes.formats import get_suffix, is_volume_file
 from p2pftl.data.volumes.geometry import Array, Geometry
-from p2pftl.data.volumes.grid import choose_grid, resample_labels
+from p2pftl.data.volumes.grid import allocate_array, choose_grid, resample_labels
 from p2pftl.data.volumes.itk_files import encode_itk_files, is_itk_file, list_detached_files
 from p2pftl.data.volumes.mask_style import SUFFIXES, MaskStyle, list_label_values
 from p2pftl.data.volumes.nifti import RAS_TO_LPS
@@ -143,28 +143,26 @@ def write_masks(
     suffix = _choose_suffix(volume, style, len(mask))
     paths = {"mask": stem.with_name(stem.name + suffix)}
     values = list_label_values(style, [*structures], is_picture=volume.is_picture)
-    contents = _encode(_relabel(mask, values), geometry, volume, style, paths["mask"])
+    make_private_folder(stem.parent)
+    _write_label_map(_relabel(mask, values), geometry, volume, style, paths["mask"])
     if style.get("separate") and len(structures) > 1:
         for name, labels in structures.items():
             path = stem.with_name(_name_structure_file(stem.name, name) + suffix)
             values = list_label_values(style, [name], is_picture=volume.is_picture)
-            own = _relabel(np.isin(mask, labels).view(np.uint8), values)
-            contents |= _encode(own, geometry, volume, style, path)
+            own = _relabel(_select_labels(mask, labels).view(np.uint8), values)
+            _write_label_map(own, geometry, volume, style, path)
             paths[f"{name} mask"] = path
     if volume.slices:
         identity = DerivedObjectIdentity()
         if segmentation := encode_segmentation(mask, geometry, volume, structures, identity):
             paths["dicom_seg"] = stem.with_name(f"{stem.name}.dcm")
-            contents[paths["dicom_seg"].name] = segmentation
+            write_atomically(paths["dicom_seg"], segmentation, mode=0o600)
         else:
             reasons.append(_NO_SEG)
         if not _is_regular(geometry):
             reasons.append(_RESAMPLED)
     if _has_nesting(structures):
         reasons.append(_NESTED)
-    make_private_folder(stem.parent)
-    for name, content in contents.items():
-        write_atomically(stem.with_name(name), content, mode=0o600)
     return {key: str(path) for key, path in paths.items()}, reasons
 
 
@@ -235,6 +233,18 @@ def _relabel(mask: Array, values: Sequence[int]) -> Array:
     fits_16_bits = all(0 <= value < 2**16 for value in values)
     dtype = np.min_scalar_type(max(values)) if fits_16_bits else np.dtype(np.int32)
     return np.asarray(np.array(values, dtype)[mask])
+
+
+def _select_labels(mask: Array, labels: Sequence[int]) -> Array:
+    """Return where a uint8 mask has one of `labels`. `numpy.isin` would copy the mask as int64."""
+    return np.asarray(np.isin(np.arange(256), labels)[mask])
+
+
+def _write_label_map(
+    labels: Array, geometry: Geometry, volume: VolumeFiles, style: MaskStyle, path: Path
+) -> None:
+    for name, content in _encode(labels, geometry, volume, style, path).items():
+        write_atomically(path.with_name(name), content, mode=0o600)
 
 
 def _encode(
@@ -336,7 +346,10 @@ def encode_segmentation(
     order = np.argsort([frame for _, frame in volume.slices], kind="stable")
     frames = np.stack([first.reorientation.restore_image(mask[k]) for k in order])
     if _has_nesting(structures):  # segments may overlap
-        frames = np.stack([np.isin(frames, labels) for labels in structures.values()], -1)
+        layers = allocate_array((len(structures), *frames.shape), np.bool_)
+        for layer, labels in zip(layers, structures.values(), strict=True):
+            layer[:] = _select_labels(frames, labels)
+        frames = np.moveaxis(layers, 0, -1)
     with silence_pydicom(), suppress(*DAMAGES):
         sources = _read_sources(volume, min(geometry.thicknesses))
         segmentation = highdicom.seg.Segmentation(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +13,10 @@ import pytest
 import SimpleITK
 from pydicom import dcmread
 
+from p2pftl.data.volumes import grid
 from p2pftl.data.volumes.mask_writer import MaskNames, write_masks
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
-from tests.support.data.ct_volume import SECRET
+from tests.support.data.ct_volume import SECRET, write_nifti
 from tests.support.data.drawn_case import write_slices
 from tests.support.data.scans import (
     BALL_HU,
@@ -56,6 +58,29 @@ def test_written_dicom_seg_includes_nested_lesion_in_organ_segment(tmp_path: Pat
     voxels = highdicom.seg.segread(written["dicom_seg"]).get_volume().array
     assert voxels.sum((0, 1, 2)).tolist() == [72, 4]
     assert [reason.code for reason in reasons] == ["E349"]
+
+
+@pytest.mark.parametrize("name", ["ct.nii", "series"])
+def test_writing_many_structures_does_not_hold_a_volume_for_each(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    hu = np.random.default_rng(0).integers(-99, 99, (16, 128, 128), np.int16)
+    write_slices(tmp_path / "series", hu)
+    write_nifti(tmp_path / "ct.nii", hu)
+    files = find_volume(tmp_path / name)
+    geometry = read_volume(files)[1].geometry
+    mask = np.zeros(hu.shape, np.uint8)
+    mask[3, 5, :40] = range(1, 41)
+    structures = {f"part {k}": [k] for k in range(1, 41)} | {"part 1": [1, 2]}
+    write_masks(mask.clip(0, 1), geometry, files, {"imports": [1]}, tmp_path / "first")
+    monkeypatch.setattr(grid, "MEMORY_CAP", 4 * mask.size)
+    tracemalloc.start()
+    written, _ = write_masks(mask, geometry, files, structures, tmp_path / "m", {"separate": True})
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < 20 * mask.size
+    assert ("dicom_seg" in written) == (name == "series")
+    assert np.count_nonzero(nibabel.load(written["part 1 mask"]).dataobj) == 2
 
 
 def make_odd_nifti(name: str) -> Any:
