@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import difflib
+import errno
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 from p2pftl.core import codes
+
+_FAILED_ALLOCATION = re.compile("DefaultCPUAllocator|std::bad_alloc")
 
 
 class P2pftlError(Exception):
@@ -98,9 +102,16 @@ def describe_os_error(error: OSError) -> str:
 
 
 def explain_out_of_memory(error: BaseException) -> P2pftlError | None:
-    """Return E622 for a `torch.OutOfMemoryError`, and None for any other exception."""
-    torch = sys.modules.get("torch")  # only a process that has imported torch can raise it
-    if torch is None or not isinstance(error, torch.OutOfMemoryError):
-        return None
-    fix = "lower training.batch or --workers, or use the device cpu"
-    return P2pftlError(codes.GPU_OUT_OF_MEMORY, "the GPU ran out of memory", fix=fix)
+    """Return E622 if an allocation has failed, and None for any other exception."""
+    torch = sys.modules.get("torch")  # only a process that has imported torch can raise its error
+    fix = "lower training.batch, --workers or the size of the images or patches"
+    if torch and isinstance(error, torch.OutOfMemoryError):
+        problem = "the GPU ran out of memory"
+        return P2pftlError(codes.OUT_OF_MEMORY, problem, fix=f"{fix}, or use the device cpu")
+    # On a CPU, torch has no error type for this.
+    is_refused = isinstance(error, RuntimeError) and _FAILED_ALLOCATION.search(str(error))
+    is_unmapped = isinstance(error, OSError) and error.errno == errno.ENOMEM
+    if is_refused or is_unmapped or isinstance(error, MemoryError):
+        problem = "the process ran out of memory"
+        return P2pftlError(codes.OUT_OF_MEMORY, problem, fix=f"give it more memory, or {fix}")
+    return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import inspect
 import re
 from importlib import import_module
@@ -157,6 +158,25 @@ def test_nondeterministic_gpu_layer_trains_with_warning(folder: Path) -> None:
         run_on("cuda", folder, OWN)
 
 
+@pytest.mark.parametrize(
+    "allocate",
+    [
+        lambda: torch.empty(2**60, dtype=torch.uint8),
+        lambda: np.empty(2**60, np.uint8),
+        lambda: mmap.mmap(-1, 2**60),
+    ],
+    ids=["torch", "numpy", "mmap"],
+)
+def test_failed_allocation_on_the_cpu_gives_actionable_error(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, allocate: Any
+) -> None:
+    monkeypatch.setattr(torch.Tensor, "backward", lambda *_: allocate())
+    result = run_locally(write_scenario(folder, BASE), "-q", out=folder / "run")
+    assert result.code == 2
+    assert codes.OUT_OF_MEMORY in result.err
+    assert convert_error("ct-01", RuntimeError("another fault")).code == codes.TWIN_FAILED
+
+
 def test_gpu_out_of_memory_gives_actionable_error(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,8 +186,8 @@ def test_gpu_out_of_memory_gives_actionable_error(
     monkeypatch.setattr(torch.Tensor, "backward", run_out_of_memory)
     result = run_locally(write_scenario(folder, BASE), "-q", out=folder / "run")
     assert result.code == 2
-    assert codes.GPU_OUT_OF_MEMORY in result.err
-    assert convert_error("ct-01", torch.OutOfMemoryError()).code == codes.GPU_OUT_OF_MEMORY
+    assert codes.OUT_OF_MEMORY in result.err
+    assert convert_error("ct-01", torch.OutOfMemoryError()).code == codes.OUT_OF_MEMORY
 
 
 @pytest.mark.parametrize(
