@@ -281,7 +281,7 @@ def plan(
     ] = None,
     trust: Trust = False,
 ) -> int:
-    """Show method, data split, graph, predicted traffic and estimated wall time."""
+    """Show method, data split, graph, predicted traffic, and estimated wall time and memory."""
     if partition and os.path.lexists(partition):
         problem = "the output file already exists"
         fix = "delete it, or choose another --partition"
@@ -299,6 +299,7 @@ def plan(
         security=preview.security,
         profiles=preview.profiles,
         wall_time=preview.wall_time,
+        memory=preview.memory,
     )
     print_fault_list(preview.federation.catalogue.fault_list)
     if preview.cache:

@@ -193,6 +193,7 @@ def test_plan_command_prints_topology_rounds_incidents_classes_and_seed(
         "normal / ggo",
         "seed 5",
         "wall time about",
+        "memory up to about",
     ):
         assert said in text
 

@@ -9,19 +9,21 @@ from dataclasses import dataclass, replace
 from functools import partial
 from operator import call
 
+from p2pftl.core.errors import P2pftlError, explain_out_of_memory
 from p2pftl.core.events import RunPlanned
 from p2pftl.core.utils.progress import track_activity
-from p2pftl.core.utils.resources import count_usable_cores, list_gpus
+from p2pftl.core.utils.resources import count_usable_cores, list_gpus, measure_usable_memory
 from p2pftl.data.cache import workers
 from p2pftl.data.cohort import SiteSource
 from p2pftl.experiments.runner.event_sinks import check_sinks
+from p2pftl.experiments.runner.peak_memory import describe_peak_memory, measure_peak_memory
 from p2pftl.experiments.runner.run_pass import make_run_planned_event
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.experiments.runner.wall_time import describe_wall_time
 from p2pftl.reporting.results.profiles import Profiles
 from p2pftl.scenario.federation import Federation, build_federation, profile_twins
 from p2pftl.scenario.methods import describe_method
-from p2pftl.scenario.plan import build_plan_from_federation
+from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method
 
@@ -38,6 +40,7 @@ class PlanPreview:
         security: how messages are signed, encrypted and filtered
         cache: where features would be cached, "" if none are
         wall_time: how long the run would take on this machine
+        memory: how much main memory it would need, "" if that is unknown
         federation: the twins and their data
     """
 
@@ -48,6 +51,7 @@ class PlanPreview:
     cache: str
     profiles: Profiles
     wall_time: str
+    memory: str
     federation: Federation
 
 
@@ -70,8 +74,8 @@ def preview_plan(scenario: Scenario) -> PlanPreview:
         planned = make_run_planned_event(plan)
         cores = count_usable_cores()
         with track_activity("timing a trial step"):
-            wall_time = run_with_torch(
-                partial(describe_wall_time, plan, source_plan, cores, actor_seconds)
+            wall_time, memory = run_with_torch(
+                partial(_run_trial, plan, source_plan, cores, actor_seconds)
             )
     packing = plan.assign_worker_processes(cores, list_gpus()).reason
     filters = "on" if scenario.filters_updates else "off"
@@ -80,4 +84,21 @@ def preview_plan(scenario: Scenario) -> PlanPreview:
     cache = plan.describe_cache()
     # other sources may have to make their images first, which takes long
     profiles = profile_twins(plan, with_pixels=isinstance(scenario.data.source, SiteSource))
-    return PlanPreview(planned, method, packing, security, cache, profiles, wall_time, federation)
+    return PlanPreview(
+        planned, method, packing, security, cache, profiles, wall_time, memory, federation
+    )
+
+
+def _run_trial(
+    plan: Plan, source: Plan | None, cores: int, actor_seconds: float
+) -> tuple[str, str]:
+    """Describe the wall time and the memory of a run. See `describe_wall_time`."""
+    before = measure_peak_memory()
+    try:
+        wall_time = describe_wall_time(plan, source, cores, actor_seconds)
+    except Exception as error:  # a user's task may fail on so few images, yet work in the run
+        known = error if isinstance(error, P2pftlError) else explain_out_of_memory(error)
+        return f"unknown, because a trial step failed: {known or type(error).__name__}", ""
+    actors = len(plan.assign_worker_processes(cores).workers)
+    usable = measure_usable_memory()
+    return wall_time, describe_peak_memory(before, measure_peak_memory(), actors, usable)

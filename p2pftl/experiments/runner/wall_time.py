@@ -9,7 +9,6 @@ from contextlib import suppress
 from statistics import fmean
 from typing import TYPE_CHECKING
 
-from p2pftl.core.errors import P2pftlError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import find_feature_folder
@@ -42,13 +41,9 @@ def describe_wall_time(plan: Plan, source: Plan | None, cores: int, actor_second
     actors = len(plan.assign_worker_processes(cores).workers)
     start_cost = RAY_START_COST / min(cores, 2) + ACTOR_START_COST * max(1.0, actors / cores)
     parts = {"start and report": actor_seconds * (start_cost + REPORT_COST)}
-    try:
-        if source:
-            parts["source task"] = sum(_estimate_stage(source, cores).values())
-        parts |= _estimate_stage(plan, cores)
-    except Exception as error:  # a user's task may fail on so few images, yet work in the run
-        reason = error if isinstance(error, P2pftlError) else type(error).__name__
-        return f"unknown, because a trial step failed: {reason}"
+    if source:
+        parts["source task"] = sum(_estimate_stage(source, cores).values())
+    parts |= _estimate_stage(plan, cores)
     listed = [f"{name} {_format_roughly(value)}" for name, value in parts.items() if value >= 1]
     total = _format_roughly(sum(parts.values()))
     return f"about {total} here, on {format_count(cores, 'idle core')}: {', '.join(listed)}"

@@ -46,6 +46,7 @@ def print_plan(
     security: str = "",
     profiles: Profiles | None = None,
     wall_time: str = "",
+    memory: str = "",
 ) -> None:
     """Print what decides trust in a planned run, then its graph, data, cost and incidents.
 
@@ -54,6 +55,7 @@ def print_plan(
         packing: how the twins would be packed into Ray actors on this machine
         security: how messages are signed, encrypted and filtered
         wall_time: how long the run would take on this machine
+        memory: how much memory the run would need
     """
     screen = console or TerminalConsole()
     state = RunState()
@@ -64,7 +66,7 @@ def print_plan(
     print_findings(screen, format_findings(findings, "at the end"))
     if source := facts.source:
         screen.print(Text("first ", "bold").append(_describe_source_run(source), "not bold"))
-    lines = _list_overview(plan, facts, method, packing, security, wall_time)
+    lines = _list_overview(plan, facts, method, packing, security, wall_time, memory)
     overview = [(Cell(title, style="dim"), text) for title, text in lines if text]
     screen.print(
         Panel(
@@ -118,7 +120,13 @@ def _describe_source_run(source: SourceTaskInfo) -> str:
 
 
 def _list_overview(
-    plan: RunPlanned, facts: PlanInfo, method: str, packing: str, security: str, wall_time: str
+    plan: RunPlanned,
+    facts: PlanInfo,
+    method: str,
+    packing: str,
+    security: str,
+    wall_time: str,
+    memory: str,
 ) -> Iterator[tuple[str, str]]:
     """Yield the title and text of each line of the plan overview. One without text is not shown."""
     yield "method", method
@@ -179,6 +187,7 @@ def _list_overview(
         f" {format_bytes(predicted['bytes'])}; incidents and losses aside",
     )
     yield "wall time", wall_time
+    yield "memory", memory
     yield "on Ray", packing
     device = next((twin.device for twin in facts.twins.values() if twin.device), None)
     if device:
