@@ -462,6 +462,11 @@ class DataSource(Component, ABC):
         """Whether the samples are volumes, and not slices or pictures."""
         return bool(self.volume_slices) or (self.has_masks and not self.is_grey)
 
+    @property
+    def is_normalised(self) -> bool:
+        """Whether each image is converted to grey levels by its own values, whatever its unit."""
+        return False
+
     def adapt_to_scenario(self, scenario: Any) -> Self:
         """Return the source with the settings that it takes from other sections of a scenario."""
         return self
@@ -539,7 +544,8 @@ class DataSource(Component, ABC):
         """Return the settings that `p2pftl predict` needs to read new files in the same way.
 
         They are stored under `input` in the model card: `spacing`, `stretch`, `deep_range`,
-        `hu_window` and `assume_hu`, each only if it applies.
+        `hu_window`, `assume_hu` and a `window` that is not the cohort's, each only if it
+        applies.
         """
         return {}
 

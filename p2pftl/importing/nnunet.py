@@ -16,6 +16,7 @@ from p2pftl.data.findings import DataWarning
 from p2pftl.data.manifest import read_json
 from p2pftl.data.path_names import is_image
 from p2pftl.data.volumes.cases import CHANNEL_NUMBER
+from p2pftl.data.volumes.normalisation import PER_IMAGE
 from p2pftl.importing.imported_data import ImportedData, format_cell
 from p2pftl.importing.picture_masks import choose_picture_window, list_imported_cases
 
@@ -32,8 +33,8 @@ def import_nnunet(root: Path, folder: Path) -> ImportedData:
     """Import the data set in `folder`, which lies in the data folder `root`.
 
     Training cases come from imagesTr and labelsTr. If labelsTs exists, imagesTs and labelsTs form
-    the test set. Only the CT channel is read. That channel is a separate file or, in the Decathlon,
-    part of a 4-D file.
+    the test set. Only the CT channel is read, or else the first. That channel is a separate file
+    or, in the Decathlon, part of a 4-D file.
 
     Raises:
         DataError: E301, E334
@@ -41,7 +42,7 @@ def import_nnunet(root: Path, folder: Path) -> ImportedData:
     where = f"{folder}: {NNUNET_FILE}"
     content = read_json(folder / NNUNET_FILE, where, codes.INVALID_MANIFEST)
     labels = _parse_nnunet_labels(content, where)
-    channel, notes = _find_ct_channel(content, where)
+    channel, is_ct, notes = _choose_channel(content, where)
     shared = {} if channel is None else {"channel": str(channel)}
     shared["mask_values"] = ";".join(
         f"{value}={name.replace(';', ',')}" for name, values in labels.items() for value in values
@@ -65,13 +66,11 @@ def import_nnunet(root: Path, folder: Path) -> ImportedData:
     structures = {name: "|".join(map(str, values)) for name, values in labels.items()}
     keys: dict[str, object] = {"structures": structures, "complete": [*structures]}
     data = ImportedData("volumes", root, "in nnU-Net's layout", rows, keys, notes=notes)
-    if not is_image(Path(rows[0]["file"])):
-        return data
-    return replace(
-        data,
-        keys={"pictures": True, **keys, **choose_picture_window(list_imported_cases(data))},
-        notes=[note for note in notes if note.code != codes.NOT_HOUNSFIELD],
-    )
+    if is_image(Path(rows[0]["file"])):
+        keys = {"pictures": True, **keys, **choose_picture_window(list_imported_cases(data))}
+    elif not is_ct:  # as nnU-Net does
+        keys = {**keys, "window": PER_IMAGE}
+    return replace(data, keys=keys)
 
 
 def _pair_files(images: Path, masks: Path, channel: int | None) -> Iterator[tuple[Path, Path]]:
@@ -87,11 +86,11 @@ def _pair_files(images: Path, masks: Path, channel: int | None) -> Iterator[tupl
             yield file.with_name(ct_name), masks / CHANNEL_NUMBER.sub("", file.name)
 
 
-def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[DataWarning, ...]]:
-    """Return the index of the CT channel (None for single-channel data), and any warnings.
+def _choose_channel(content: Any, where: str) -> tuple[int | None, bool, tuple[DataWarning, ...]]:
+    """Return the channel to read (None for single-channel data), whether it is a CT, and warnings.
 
     Raises:
-        DataError: E334 if there are several channels, and none is a CT
+        DataError: E334 if the channels are not numbered
     """
     names = content.get("channel_names") or content.get("modality") or {0: "CT"}
     if not isinstance(names, dict) or not all(str(number).isdecimal() for number in names):
@@ -103,14 +102,11 @@ def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[DataWa
     # Prefer a channel named exactly "CT" to a name such as "PET of PET/CT".
     found.sort(key=lambda number: texts[number].upper() != "CT")
     if len(names) == 1:
-        doubt = DataWarning(codes.NOT_HOUNSFIELD, f"the channel in {NNUNET_FILE} is not called CT")
-        return None, () if found else (doubt,)
-    if not found:
-        problem = f"none of the {len(names)} channels of the nnU-Net data set is called CT"
-        fix = "rename the CT channel to CT"
-        raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
-    problem = f"of {len(names)} channels in {NNUNET_FILE} only the CT in channel {found[0]} is read"
-    return found[0], (DataWarning(codes.NOT_A_CT_SLICE, problem),)
+        return None, bool(found), ()
+    channel = found[0] if found else min(texts)
+    kind = "the CT in channel" if found else "channel"
+    problem = f"of {len(names)} channels in {NNUNET_FILE} only {kind} {channel} is read"
+    return channel, bool(found), (DataWarning(codes.NOT_A_CT_SLICE, problem),)
 
 
 def _parse_nnunet_labels(content: Any, where: str) -> dict[str, tuple[int, ...]]:

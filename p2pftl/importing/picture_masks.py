@@ -16,10 +16,13 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.npz_file import is_npz
 from p2pftl.data.path_names import is_image, list_parent_folder_names
+from p2pftl.data.sources.images import MIN_GREY_LEVELS
 from p2pftl.data.volumes.cases import Case, parse_case
+from p2pftl.data.volumes.normalisation import PER_IMAGE
 from p2pftl.data.volumes.picture_cases import expand_archive
 from p2pftl.data.volumes.picture_masks import parse_label, read_picture_mask
-from p2pftl.data.volumes.pictures import read_picture
+from p2pftl.data.volumes.pictures import read_picture, round_grey_values
+from p2pftl.data.volumes.scales import OTHER, guess_common_scale
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
 from p2pftl.importing.layouts.label_tables import TableReader
 from p2pftl.importing.layouts.mask_pairs import name_structure, pair_masks
@@ -167,12 +170,18 @@ def _measure_labels(
 
 
 def choose_picture_window(cases: Sequence[Case]) -> dict[str, object]:
-    """Return the setting `window` for pictures of more than 8 bits, and else {}."""
-    limits = []
+    """Return the setting `window`, or {} for 8-bit pictures, which were windowed for display."""
+    sample = []
     for case in sample_evenly(cases, SAMPLED_PICTURES):
         with suppress(DataError):
-            grey, _ = read_picture(case.image, case.row, case.where)
-            limits += [int(grey.min()), int(grey.max())]
-    if all(0 <= limit <= 255 for limit in limits):
+            pixels, _ = read_picture(case.image, case.row, case.where)
+            sample.append(round_grey_values(pixels, case.where))
+    low = min((int(grey.min()) for grey in sample), default=0)
+    high = max((int(grey.max()) for grey in sample), default=0)
+    if low >= 0 and MIN_GREY_LEVELS <= high <= 255:
         return {}
-    return {"window": [(min(limits) + max(limits)) // 2, max(limits) - min(limits)]}
+    offset = 2**15 if low > 2**14 else 0  # many 16-bit files of CT hold HU + 32768
+    # The sample is empty if rounding would lose all contrast, as with z-scores.
+    if not sample or guess_common_scale(grey.astype(np.int32) - offset for grey in sample) == OTHER:
+        return {"window": PER_IMAGE}
+    return {"window": [(low + high) // 2, high - low]}

@@ -6,7 +6,6 @@ import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,9 +20,7 @@ from p2pftl.data.findings import DataWarning
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.path_names import MASK_WORD, find_matching_word
 from p2pftl.data.tables import Table
-from p2pftl.data.volumes.formats import is_volume_file, read_volume_file
-from p2pftl.data.volumes.nifti import require_volume_readers
-from p2pftl.data.volumes.scales import SHIFTED, guess_intensity_scale
+from p2pftl.data.volumes.formats import is_volume_file
 from p2pftl.importing.imported_data import ImportedData, sample_evenly
 from p2pftl.importing.layouts.class_folders import MAX_CLASSES, ClassFolders, guess_class_folders
 from p2pftl.importing.layouts.label_tables import TableReader
@@ -34,7 +31,6 @@ from p2pftl.importing.layouts.labels import (
 )
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.volume_masks import (
-    SAMPLED_CASES,
     import_dicom_masks,
     import_volume_pairs,
     list_scan_folder,
@@ -68,7 +64,7 @@ def import_scans(
     headers = FolderReader("skip", assume_hu=True).read_headers(sample)
     if is_dicom and not headers:
         problem = f"the folder contains {len(scans):,} DICOM files, but no readable CT slice"
-        fix = "give a folder of CT series"
+        fix = "give a folder of CT series; convert MR or PET to NIfTI first"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=str(root), fix=fix)
     finds_boxes = is_dicom and options.allows("detection")
     box_tables = [Path(one.name) for one in tables if finds_boxes and has_box_columns(one.columns)]
@@ -90,24 +86,8 @@ def import_scans(
         data = import_label_tables(reader, use, labelled, by_folder)
     else:
         data = import_other_labels(reader, use, by_folder)
-    window = {} if is_dicom or not _holds_offset_values(scans) else {"window": [750, 1500]}
     left_out = reader.folder.left_out
-    return replace(
-        data,
-        keys={**data.keys, **window},
-        is_dicom=is_dicom,
-        left_out=left_out,
-        notes=[*data.notes, *notes],
-    )
-
-
-def _holds_offset_values(volumes: Sequence[Path]) -> bool:
-    """Return whether the first readable volume seems to hold HU + 1024."""
-    require_volume_readers()
-    for volume in sample_evenly(volumes, SAMPLED_CASES):
-        with suppress(DataError):
-            return guess_intensity_scale(read_volume_file(volume, "")[0]) == SHIFTED
-    return False
+    return replace(data, is_dicom=is_dicom, left_out=left_out, notes=[*data.notes, *notes])
 
 
 def _find_class_folders(reader: TableReader, headers: Sequence[ListedSlice]) -> ClassFolders | None:

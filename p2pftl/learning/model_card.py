@@ -14,6 +14,7 @@ from p2pftl.data.bags import Unit
 from p2pftl.data.dicom.series_choice import Phase, SeriesChoice
 from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.volumes.mask_style import MaskStyle
+from p2pftl.data.volumes.normalisation import PER_IMAGE, resolve_window
 from p2pftl.learning.thresholds import RuleName
 
 _Count = Annotated[int, Interval(ge=1, le=4096)]
@@ -46,7 +47,7 @@ class InputPreprocessingInfo(TypedDict):
     """
 
     unit: Literal["HU", "grey"]
-    window: Annotated[tuple[float, _Length], Strict(False)] | None
+    window: Annotated[tuple[float, _Length], Strict(False)] | Literal["per_image"] | None
     hu_window: NotRequired[Annotated[tuple[float, _Length], Strict(False)]]
     size: _Count | None
     read_size: NotRequired[_Count | None]
@@ -55,7 +56,7 @@ class InputPreprocessingInfo(TypedDict):
     slices: _Count | None
     spacing: Annotated[tuple[_Length, _Length, _Length], Strict(False)] | None
     stretch: bool
-    scale: NotRequired[Literal["HU", "HU without air", "HU + 1024", "other"]]
+    scale: NotRequired[Literal["HU", "HU without air", "HU + 1024", "other", "normalised"]]
     assume_hu: NotRequired[bool]
     series: NotRequired[SeriesSelectionRules | None]
     kernels: NotRequired[dict[str, BuiltInKernel]]
@@ -162,11 +163,15 @@ def is_read_in_colour(images: InputPreprocessingInfo) -> bool:
     return images.get("read_channels", images.get("channels", 1)) > 1
 
 
+def is_normalised(images: InputPreprocessingInfo) -> bool:
+    """Return whether each image is converted to grey levels by its own values."""
+    return images["window"] == PER_IMAGE
+
+
 def get_window(images: InputPreprocessingInfo) -> tuple[float, float]:
-    """Return the CT window as (centre, width), in HU."""
+    """Return the window as (centre, width): in HU, or in grey levels if `is_normalised`."""
     assert images["window"] is not None
-    centre, width = images["window"]
-    return centre, width
+    return resolve_window(images["window"])
 
 
 def get_spacing(images: InputPreprocessingInfo) -> tuple[float, float, float]:

@@ -78,9 +78,9 @@ def find_window_conflicts(scenario: Scenario) -> Iterator[Conflict]:
     model = scenario.model
     if not model.windows:
         return
-    if not scenario.data.source.has_ct_window:
+    if not scenario.data.source.has_ct_window or scenario.data.source.is_normalised:
         problem = "CT windows need Hounsfield units, but these data are grey values"
-        yield Conflict("model.windows", problem, "leave them out, or use DICOM or NIfTI")
+        yield Conflict("model.windows", problem, "leave them out, or use CT in DICOM or NIfTI")
     elif tuple(vars(scenario.data.source)["window"]) != model.covering_window:
         problem = "data.window conflicts with model.windows, which already sets the CT windows"
         fix = f"set data.window to {list(model.covering_window)}, which covers them"

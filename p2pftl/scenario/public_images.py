@@ -87,7 +87,7 @@ def read_public_images(folder: str | None, source: DataSource) -> Cohort:
         DataError: E304 for too few images, E3xx if a file cannot be read
     """
     cohort = _read_folder(folder, source) if folder else _crop_synthetic(source.size)
-    if source.has_ct_window:
+    if source.has_ct_window and not source.is_normalised:
         cohort = replace(cohort, window=vars(source)["window"])
     if source.reads_colour and not cohort.is_colour:
         cohort = replace(cohort, pixels=repeat_as_rgb(cohort.pixels), is_colour=True)

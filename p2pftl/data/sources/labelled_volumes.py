@@ -14,7 +14,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.bags import group_rows
 from p2pftl.data.cache.decode_cache import DecodedItem
-from p2pftl.data.cohort import Cohort, Sample, Window
+from p2pftl.data.cohort import Cohort, Sample
 from p2pftl.data.findings import SkipReason, WarningCollector
 from p2pftl.data.manifest import ManifestRow, read_manifest
 from p2pftl.data.patients import name_patient_by_path
@@ -31,6 +31,7 @@ from p2pftl.data.sources.volume_source import (
 from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_foreground_box, resample_image
+from p2pftl.data.volumes.normalisation import PER_IMAGE, WindowSetting, resolve_window
 from p2pftl.data.volumes.volume_finder import VOLUME_FILE, VolumeFinder
 from p2pftl.data.volumes.volume_reader import (
     VolumeDecoder,
@@ -56,25 +57,26 @@ class BoxDecoder(VolumeDecoder[VolumeMetadata]):
     Attributes:
         shape: slices, rows and columns of the crop
         spacing: voxel spacing of the crop in mm
-        window: (centre, width) in HU. The crop is padded with the window's lower limit, but not
-            below -1000 HU.
+        window: (centre, width) in HU, or "per_image". The crop is padded with the window's lower
+            limit, but not below -1000 HU.
     """
 
     shape: tuple[int, int, int]
     spacing: tuple[float, float, float]
-    window: Window
+    window: WindowSetting
     types: ClassVar[tuple[type, ...]] = (VolumeMetadata, Geometry)
 
     def decode(
         self, item: VolumeFiles, rescan: Rescanner | None = None
     ) -> DecodedItem[VolumeMetadata]:
-        hu, facts = read_volume(item)
+        hu, facts = read_volume(item, normalise=self.window == PER_IMAGE)
         hu = rescan_volume(hu, item, facts, rescan)
         return DecodedItem(facts, {"hu": self.crop_around_patient(hu, facts.geometry)})
 
     def crop_around_patient(self, hu: Array, geometry: Geometry) -> Array:
         """Resample a volume, and crop or pad it to `shape` around the patient's centre."""
-        black = self.window[0] - self.window[1] / 2
+        centre, width = resolve_window(self.window)
+        black = centre - width / 2
         body = find_foreground_box(hu, max(black, AIR_HU))
         grid = choose_grid(geometry, body, self.spacing)
         box = np.full(self.shape, np.clip(np.floor(black), -1000, 2**15 - 1), np.int16)
@@ -99,7 +101,8 @@ class LabelledVolumes(VolumeSource):
         spacing: voxel spacing in mm after resampling, as (slices, rows, columns)
         slices: number of slices of the crop
         size: number of rows and columns of the crop
-        window: intensity window as (centre, width) in HU
+        window: intensity window as (centre, width) in HU. `per_image` gives each volume a window
+            from its own values, for MR, PET and other images without a common unit.
     """
 
     manifest: str
@@ -109,7 +112,7 @@ class LabelledVolumes(VolumeSource):
     spacing: tuple[Spacing, Spacing, Spacing] = (6.0, 6.0, 6.0)
     slices: Annotated[int, Interval(ge=8, le=1024)] = 64
     size: Annotated[int, Interval(ge=16, le=1024)] = 64
-    window: Window = (-550.0, 1500.0)
+    window: WindowSetting = (-550.0, 1500.0)
 
     @property
     def volume_slices(self) -> int:
@@ -144,7 +147,7 @@ class LabelledVolumes(VolumeSource):
         # Decode the volumes, and keep those that are usable.
         results = finder.cache.decode_and_index(self._make_decoder(), volumes)
         used = finder.check_volumes(
-            volumes, results, self.window, independent=self.independent_patients
+            volumes, results, resolve_window(self.window), independent=self.independent_patients
         )
         if not used:
             raise notes.make_no_usable_data_error("volume", self.manifest)
@@ -166,7 +169,8 @@ class LabelledVolumes(VolumeSource):
         voxels = self.open_cache().allocate_array((len(samples), *decoder.shape), np.int16)
         for box, decoded in zip(voxels, self._load(decoder, samples), strict=True):
             box[:] = decoded.arrays["hu"]
-        return self._make_cohort(samples, voxels, "HU", window=self.window, pixel_mm=pixel_mm)
+        window = resolve_window(self.window)
+        return self._make_cohort(samples, voxels, "HU", window=window, pixel_mm=pixel_mm)
 
     def _read_metadata(self, sample: Sample) -> VolumeMetadata:
         return cast("VolumeMetadata", next(self._load(self._make_decoder(), [sample])).facts)

@@ -91,7 +91,7 @@ def count_patients(
         ),
         _count([kernel or s.acquisition or s.kernel for s in own] for own in patients),
         _count([f"{value:.3g} mm" for value in own] for own in thicknesses),
-        unit=catalogue.unit,
+        unit="grey" if source.is_normalised else catalogue.unit,
         group=catalogue.group,
     )
 
@@ -113,7 +113,7 @@ def measure_histograms(
     if not isinstance(cohort, Cohort | VolumeCohort) or source.item_shape is not None:
         return np.zeros((0, BINS))
     images = iter(cohort.pixels if isinstance(cohort, Cohort) else cohort.volumes)
-    limits = RANGES[cohort.unit]
+    limits = RANGES["grey" if source.is_normalised else cohort.unit]
     shares = np.zeros((len(chosen), BINS))
     for row, own in zip(shares, chosen, strict=True):
         for _, image in zip(own, images, strict=False):

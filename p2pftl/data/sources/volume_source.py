@@ -30,6 +30,7 @@ from p2pftl.data.sources.listing import (
 from p2pftl.data.stored_scan import StoredScan
 from p2pftl.data.volumes.dicom_series import make_files_changed_error
 from p2pftl.data.volumes.nifti import require_volume_readers
+from p2pftl.data.volumes.normalisation import PER_IMAGE
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.data.volumes.volume_reader import (
     VolumeDecoder,
@@ -60,6 +61,14 @@ class VolumeSource(DicomSource, FileSource):
         assume_hu: whether to treat pixel values as HU if the DICOM header declares their unit as
             unspecified
     """
+
+    @property
+    def is_normalised(self) -> bool:
+        return vars(self).get("window") == PER_IMAGE
+
+    def describe_preprocessing(self) -> dict[str, object]:
+        window = {"window": PER_IMAGE} if self.is_normalised else {}
+        return super().describe_preprocessing() | window
 
     def list_stored_scans(self, samples: Sequence[Sample]) -> list[StoredScan]:
         return [

@@ -52,13 +52,13 @@ from p2pftl.data.volumes.cohort import Nesting, VolumeCohort
 from p2pftl.data.volumes.fingerprint import CaseFingerprint, measure_case
 from p2pftl.data.volumes.formats import get_suffix
 from p2pftl.data.volumes.mask_style import SUFFIXES, MaskStyle, declare_mask_style
+from p2pftl.data.volumes.normalisation import GREY_WINDOW, WindowSetting, resolve_window
 from p2pftl.data.volumes.picture_cases import list_picture_cases
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles, VolumeMetadata
 
 MAX_STRUCTURES = 255
 CT_WINDOW = (40.0, 400.0)
-GREY_WINDOW = (127.5, 255.0)
 # A structure is nested if this fraction of it is inside another. Contours stick out a little.
 NESTED_SHARE = 0.9
 
@@ -125,7 +125,8 @@ class Volumes(VolumeSource):
         spacing: voxel spacing after resampling, as (slices, rows, columns). null means 3 mm, or
             1 pixel for pictures, which [1, 2, 2] halves.
         window: intensity window as (centre, width). null means [40, 400] HU, or the grey values
-            from 0 to 255 for pictures.
+            from 0 to 255 for pictures. `per_image` gives each image a window from its own values,
+            for MR, PET and other images without a common unit.
         sites: the sites whose cases are used. If empty, all sites are used.
         is_resampled: False only in the copy that `keep_originals` yields
     """
@@ -135,7 +136,7 @@ class Volumes(VolumeSource):
     structures: dict[str, str] = field(default_factory=dict)
     complete: tuple[str, ...] = ()
     spacing: tuple[Spacing, Spacing, Spacing] | None = None
-    window: Window | None = None
+    window: WindowSetting | None = None
     sites: tuple[str, ...] = ()
     automatic_masks: bool = False
     nested: dict[str, tuple[str, ...]] | None = None
@@ -147,7 +148,7 @@ class Volumes(VolumeSource):
     def __post_init__(self) -> None:
         """Fill in the defaults, so that a saved scenario and a consent form show them."""
         object.__setattr__(self, "spacing", self._spacing)
-        object.__setattr__(self, "window", self._window)
+        object.__setattr__(self, "window", self.window or self._window)
 
     @property
     def _spacing(self) -> tuple[float, float, float]:
@@ -155,7 +156,7 @@ class Volumes(VolumeSource):
 
     @property
     def _window(self) -> Window:
-        return self.window or (GREY_WINDOW if self.pictures else CT_WINDOW)
+        return resolve_window(self.window or (GREY_WINDOW if self.pictures else CT_WINDOW))
 
     @property
     def is_grey(self) -> bool:  # type: ignore[override]
@@ -193,7 +194,7 @@ class Volumes(VolumeSource):
     def _list_volumes(self, listing: CaseList, finder: VolumeFinder) -> Listing:
         self._check_structures()
         patterns = self.structures
-        reader = CaseReader(patterns, self.automatic_masks)
+        reader = CaseReader(patterns, self.automatic_masks, self.is_normalised)
         decoder = CaseDecoder(reader, self._spacing, self._window, self.open_cache())
         finder.unit = "images" if self.pictures else "volumes"
         cases = self._index_cases(listing, decoder, finder)
@@ -234,7 +235,7 @@ class Volumes(VolumeSource):
         high = ranges.max()
         if self.window == GREY_WINDOW and (low < 0 or high > 255):
             problem = f"the pictures have values from {low} to {high}, beyond 8 bits"
-            fix = f"set data.window: [{(low + high) / 2:.0f}, {high - low}] to keep all values"
+            fix = f"set data.window: per_image, or [{(low + high) / 2:.0f}, {high - low}] for CT"
             raise DataError(codes.UNREADABLE_IMAGE, problem, where=self.path, fix=fix)
 
     def _choose_nesting(
@@ -268,7 +269,10 @@ class Volumes(VolumeSource):
             return VolumeCohort(
                 [], [], np.ones((0, len(names)), bool), self._spacing, self._window, names
             )
-        decoder = replace(cases[0].decoder, spacing=self._spacing, window=self._window)
+        reader = replace(cases[0].decoder.reader, normalise=self.is_normalised)
+        decoder = replace(
+            cases[0].decoder, reader=reader, spacing=self._spacing, window=self._window
+        )
         volumes = []
         masks = []
         originals = []

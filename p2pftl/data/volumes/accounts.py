@@ -37,8 +37,8 @@ class VoxelOutcome(StrEnum):
     # outcomes that count structures, masks or contours instead of voxels
     VANISHED = "have structures that vanish on the training grid; a finer data.spacing may help"
     COARSE = "have structures that lose most of their voxels; choose a finer data.spacing"
-    BLACK = "have structures that are as black as their surroundings; lower data.window"
-    WHITE = "have structures that are as white as their surroundings; raise data.window"
+    BLACK = "have structures that are as black as their surroundings; set a wider data.window"
+    WHITE = "have structures that are as white as their surroundings; set a wider data.window"
     UNMATCHED = "have masks whose names match none of data.structures, which are left out"
     AUTOMATIC = "have automatic masks, which are left out without data.automatic_masks"
     REPLACED = "have masks that are replaced by a newer mask of the same name or by a manual mask"

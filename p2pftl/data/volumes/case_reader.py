@@ -169,17 +169,19 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
     Attributes:
         patterns: regular expression for the mask names of each structure, in label order
         automatic_masks: whether to use automatically generated masks, see `mask_choice`
+        normalise: whether "image" has grey levels instead, see `normalisation`
     """
 
     patterns: Mapping[str, str]
     automatic_masks: bool
+    normalise: bool = False
     types: ClassVar[tuple[type, ...]] = (CaseMetadata, VolumeMetadata, Geometry, Grid)
     is_temporary: ClassVar[bool] = True
 
     def decode(
         self, item: VolumeFiles, rescan: Rescanner | None = None
     ) -> DecodedItem[CaseMetadata]:
-        hu, volume = read_volume(item)
+        hu, volume = read_volume(item, normalise=self.normalise)
         hu = rescan_volume(hu, item, volume, rescan)
         found = self.read_masks(item, volume.geometry)
         arrays = {f"region {name}": region.bits for name, region in found.regions.items()}

@@ -123,8 +123,6 @@ def parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) ->
     names = [name.strip() for name in cells.get("structures", "").split(";")]
     structures = tuple(name for name in names if name)
     patient = patient or f"image {cells.get('original') or number}"
-    # nnU-Net keeps each channel in a file of its own.
-    channel = None if CHANNEL_NUMBER.search(image.name) else _parse_channel(cells)
     given = cells.get("mask_names", "").split(";")
     mask_names = tuple(islice(chain(given, repeat("")), 1 + len(more)))
     return Case(
@@ -135,7 +133,7 @@ def parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) ->
         site,
         split,
         structures,
-        channel,
+        parse_channel(cells, image),
         tuple(more),
         mask_names,
         mask_values=_parse_mask_values(cells.get("mask_values", ""), where),
@@ -152,6 +150,12 @@ def _parse_mask_values(cell: str, where: str) -> tuple[tuple[int, str], ...]:
 
 def _parse_channel(cells: Mapping[str, str]) -> int | None:
     return int(cells["channel"]) if cells.get("channel", "").isdecimal() else None
+
+
+def parse_channel(cells: Mapping[str, str], image: Path) -> int | None:
+    """Return the index of a line's volume in its 4-D file, or None for a file of one volume."""
+    # nnU-Net keeps each channel in a file of its own.
+    return None if CHANNEL_NUMBER.search(image.name) else _parse_channel(cells)
 
 
 def list_cases(path: str, table: str | None, notes: WarningCollector) -> CaseList:

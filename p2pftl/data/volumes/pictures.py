@@ -47,25 +47,41 @@ class ArrayRow(NamedTuple):
 
 
 def read_picture(path: Path, row: ArrayRow | None, where: str) -> tuple[Array, list[SkipReason]]:
-    """Read the grey values of a picture. Fractions from 0 to 1 become 0 to 255.
+    """Read the stored values of a picture.
 
     Returns:
-        [pages, rows, columns] int16, or int32 if the values need it; and warnings
+        [pages, rows, columns, 1 or 3], and warnings
 
     Raises:
-        DataError: E301, E307, E308, E315, E330, E331; E332 if the picture is blank
+        DataError: E301, E307, E308, E315, E330, E331
     """
     if row:
         pixels = read_array_row(path, row.images, row.number, where)
     else:
         pixels = read_image(path, where, lambda image: read_pages(image, _read_page, where))
+    return pixels, [_MADE_GREY] if has_colours(pixels) else []
+
+
+def convert_to_grey(pixels: Array) -> Array:
+    """Return the brightness [...] of pixels [..., 1 or 3], without rounding."""
+    return pixels @ LUMA if has_colours(pixels) else pixels[..., 0].astype(np.float32)
+
+
+def round_grey_values(pixels: Array, where: str) -> Array:
+    """Convert the result of `read_picture` to whole grey values. Fractions become 0 to 255.
+
+    Returns:
+        [pages, rows, columns] int16, or int32 if the values need it
+
+    Raises:
+        DataError: E330 if rounding would lose the contrast, E332 if the picture is blank
+    """
     if pixels.dtype.kind == "f":
         pixels = _scale_floats(pixels, where)
-    reasons = [_MADE_GREY] if has_colours(pixels) else []
-    grey = np.rint(pixels @ LUMA if reasons else pixels[..., 0].astype(np.float32))
+    grey = np.rint(convert_to_grey(pixels))
     if not np.ptp(grey):
         raise make_blank_image_error(where)
-    return grey.astype(np.int16 if np.abs(grey).max() < 2**15 else np.int32), reasons
+    return np.asarray(grey, np.int16 if np.abs(grey).max() < 2**15 else np.int32)
 
 
 def has_colours(pixels: Array) -> bool:
@@ -142,5 +158,5 @@ def _scale_floats(pixels: Array, where: str) -> Array:
     if largest < 2**31 and (largest >= _MIN_FLOAT_RANGE or not (pixels % 1).any()):
         return pixels
     problem = "the picture's values are normalised or not finite"
-    fix = "store grey values, or fractions from 0 to 1"
+    fix = "store grey values or fractions from 0 to 1, or train with data.window: per_image"
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 import numpy as np
 
@@ -16,13 +16,16 @@ HU = "HU"
 NO_AIR = "HU without air"
 SHIFTED = "HU + 1024"
 OTHER = "other"
+NORMALISED = "normalised"  # read with `window: per_image`
 SCALES = (HU, NO_AIR, SHIFTED, OTHER)
 _DESCRIPTIONS = {
     HU: "HU",
     NO_AIR: "no air (cropped, clipped to a window, or rescaled?)",
     SHIFTED: "HU + 1024",
     OTHER: "values without the HU of fat or soft tissue (0..255, MR, PET or a mask?)",
+    NORMALISED: "normalised values",
 }
+ADVICE_WITHOUT_HU = "MR and PET need training with data.window: per_image"
 _AIR_TO_FAT = (-1100, -30)  # HU; not lower, as padding can be far below air on any scale
 _AIR_OR_LUNG = (-1100, -500)  # HU
 _SOFT_TISSUE = (-150, 150)  # HU
@@ -43,6 +46,22 @@ def guess_intensity_scale(voxels: Array) -> str:
     if air_or_fat <= 0.001 * voxels.size or soft <= 0.01 * voxels.size:
         return OTHER
     return HU if air > 0.001 * voxels.size else NO_AIR
+
+
+def guess_common_scale(images: Iterable[Array]) -> str:
+    """Guess the scale of a data set from a sample of its images: HU, HU + 1024, or other.
+
+    One image with air and soft tissue in HU decides. Otherwise three in four images must agree,
+    because some scans of an MR data set lie in the range of HU + 1024 by chance.
+    """
+    scales = []
+    for voxels in images:
+        scale = guess_intensity_scale(voxels)
+        if scale == HU:
+            return HU
+        is_lung = _count_between(voxels, *_AIR_OR_LUNG) > voxels.size / 2  # without soft tissue
+        scales.append(HU if scale == NO_AIR or (scale == OTHER and is_lung) else scale)
+    return next((one for one in (HU, SHIFTED) if scales.count(one) >= 0.75 * len(scales)), OTHER)
 
 
 def choose_expected_scale(scales: Collection[str], window: Window) -> str:
@@ -85,19 +104,19 @@ def check_intensity_scale(
             where=where,
             fix="export all volumes in HU; if they are, set assume_hu: true; else broken: skip",
         )
-    if (scale, expected) in ((HU, HU), (HU, NO_AIR), (NO_AIR, NO_AIR)):
+    if (scale, expected) in ((HU, HU), (HU, NO_AIR), (NO_AIR, NO_AIR), (NORMALISED, NORMALISED)):
         return []
     # A window from air at 0 to beyond water at 1024 suits shifted values too.
     centre, width = window
     spans_shifted_tissue = width / 2 <= centre and centre + width / 2 > 1024
     if scale == expected == SHIFTED and (_is_shifted(window) or spans_shifted_tissue):
         return []
-    if scale != expected and not by_window:
-        return [
-            SkipReason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}, unlike the training volumes")
-        ]
-    fix = "add 1024 to the centre of data.window" if scale == SHIFTED else "check data.window"
-    return [SkipReason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}; {fix}")]
+    # All advice names the same remedy, because the guesses differ within one MR data set.
+    problem = f"seem to hold {found}, unlike the training volumes"
+    if scale == expected or by_window:
+        fix = "add 1024 to the centre of data.window" if scale == SHIFTED else "check data.window"
+        problem = f"seem to hold {found}; if they are CT, {fix}"
+    return [SkipReason(codes.IMPLAUSIBLE_HU, f"{problem}; {ADVICE_WITHOUT_HU}")]
 
 
 def _count_between(image: Array, low: float, high: float) -> int:

@@ -25,6 +25,7 @@ from p2pftl.data.volumes.formats import get_stem, is_volume_file
 from p2pftl.data.volumes.itk_files import list_detached_files
 from p2pftl.data.volumes.odd_slices import select_consistent_slices
 from p2pftl.data.volumes.scales import (
+    NORMALISED,
     check_intensity_scale,
     choose_expected_scale,
     find_window_scale,
@@ -171,7 +172,9 @@ class VolumeFinder(FolderReader):
         """
         scales = [result.scale for result in results if isinstance(result, VolumeMetadata)]
         trained = self.scale
-        if independent:
+        if NORMALISED in scales:  # all volumes are read in the same way
+            self.scale = NORMALISED
+        elif independent:
             self.scale = find_window_scale(window)
         self.scale = self.scale or choose_expected_scale(scales, window)
         used = {}

@@ -27,8 +27,15 @@ from p2pftl.data.volumes.formats import count_voxels, is_volume_file, read_volum
 from p2pftl.data.volumes.geometry import INDEX_AFFINE, Affine, Array, Geometry
 from p2pftl.data.volumes.grid import allocate_array, find_foreground_box
 from p2pftl.data.volumes.itk_files import list_detached_files
-from p2pftl.data.volumes.pictures import ArrayRow, read_picture
-from p2pftl.data.volumes.scales import OTHER, SHIFTED, guess_intensity_scale
+from p2pftl.data.volumes.normalisation import normalise_intensities
+from p2pftl.data.volumes.pictures import ArrayRow, convert_to_grey, read_picture, round_grey_values
+from p2pftl.data.volumes.scales import (
+    ADVICE_WITHOUT_HU,
+    NORMALISED,
+    OTHER,
+    SHIFTED,
+    guess_intensity_scale,
+)
 from p2pftl.data.volumes.signature import compute_volume_signature
 
 # Peak memory of decoding: measured 4.4 for int16, and 19.6 for a volume and a mask of float64.
@@ -39,7 +46,7 @@ MIN_EXTENT_MM = 3.0
 MAX_EXTENT_MM = 3000.0
 _UNEVEN = SkipReason(codes.IMAGE_CONVERTED, "resampled: their slices are unevenly spaced")
 _TILTED = SkipReason(codes.IMAGE_CONVERTED, "resampled: their slices are tilted (a sheared grid)")
-_NOT_FINITE = SkipReason(codes.IMPLAUSIBLE_HU, "filled: NaN and infinite values are shown as air")
+_NOT_FINITE = SkipReason(codes.IMPLAUSIBLE_HU, "filled: NaN and infinite values are background")
 
 
 @dataclass(frozen=True)
@@ -126,12 +133,12 @@ class VolumeMetadata:
     """The geometry, intensity scale and warnings found while reading one volume.
 
     Attributes:
-        scale: the guessed intensity scale, one of `scales.SCALES`
+        scale: the guessed intensity scale, one of `scales.SCALES`, or `scales.NORMALISED`
         fingerprints: hashes for detecting duplicates, one per DICOM slice or other file
         signature: see `compute_volume_signature`, for detecting near copies
         reasons: warnings about the whole volume
         slice_reasons: warnings about DICOM slices, with one entry per affected slice
-        grey_range: lowest and highest value of a picture, or None for a CT volume
+        grey_range: lowest and highest stored value of a picture, or None for a CT volume
     """
 
     geometry: Geometry
@@ -148,10 +155,14 @@ class VolumeMetadata:
         return hashlib.sha256(repr((self.fingerprints, self.geometry)).encode()).digest()
 
 
-def read_volume(files: VolumeFiles) -> tuple[Array, VolumeMetadata]:
+def read_volume(files: VolumeFiles, *, normalise: bool = False) -> tuple[Array, VolumeMetadata]:
     """Read a volume in HU, or a picture in grey values, on its original voxel grid.
 
     `VolumeFinder.check_volumes` reports the warnings in the returned metadata.
+
+    Args:
+        normalise: whether to convert values of any scale to grey levels, see `normalisation`. The
+            fingerprints remain those of the stored values, by which a live site knows its cases.
 
     Returns:
         [slices, rows, columns] int16 HU, memory-mapped if large, and the volume's metadata
@@ -160,45 +171,58 @@ def read_volume(files: VolumeFiles) -> tuple[Array, VolumeMetadata]:
         DataError: E3xx; E320 for values that cannot be HU, E341 for an implausible physical size
     """
     if files.is_picture:
-        return _read_picture_as_volume(files)
+        return _read_picture_as_volume(files, normalise)
     reasons: list[SkipReason] = []
     slice_reasons: list[SkipReason] = []
     if files.file:
         voxels, affine, reasons = read_volume_file(files.file, files.where, files.channel)
         geometry = Geometry.from_affine(affine, voxels.shape)
-        hu, changes = _convert_to_hu(voxels, files.where)
+        hu, largest, changes = _convert_to_hu(voxels, files.where)
         reasons += changes
-        fingerprints = [_hash_upright(hu, affine)]
+        if largest < MAX_NORMALISED and not normalise:
+            raise _make_not_hu_error(files.where)
+        values = normalise_intensities(voxels, files.where) if normalise else hu
+        # Volumes that were rounded to 0, or clipped, would pass for copies of each other.
+        fingerprints = [_hash_upright(hu if MAX_NORMALISED <= largest < 2**15 else values, affine)]
     else:
         hu, geometry, fingerprints, slice_reasons = read_series(files.slices, files.where)
         if not fingerprints:
             raise NotASliceError(
                 codes.CONSTANT_IMAGE, "the whole series is blank", where=files.where
             )
+        values = normalise_intensities(hu, files.where) if normalise else hu
     _check_extent(geometry, files.where)
     if not geometry.is_evenly_spaced:
         reasons.append(_UNEVEN)
     if geometry.is_tilted:
         reasons.append(_TILTED)
-    return hu, VolumeMetadata(
+    return values, VolumeMetadata(
         geometry,
-        guess_intensity_scale(hu),
+        NORMALISED if normalise else guess_intensity_scale(hu),
         tuple(fingerprints),
-        compute_volume_signature(hu, geometry.affine),
+        compute_volume_signature(values, geometry.affine),
         tuple(reasons),
         tuple(slice_reasons),
     )
 
 
-def _read_picture_as_volume(files: VolumeFiles) -> tuple[Array, VolumeMetadata]:
-    grey, reasons = read_picture(files.paths[0], files.row, files.where)
+def _read_picture_as_volume(files: VolumeFiles, normalise: bool) -> tuple[Array, VolumeMetadata]:
+    pixels, reasons = read_picture(files.paths[0], files.row, files.where)
+    if normalise:
+        values = grey = normalise_intensities(convert_to_grey(pixels), files.where)
+        with suppress(DataError):  # values that cannot be rounded have no other fingerprint
+            grey = round_grey_values(pixels, files.where)
+    else:
+        values = grey = round_grey_values(pixels, files.where)
+    if not np.isfinite(pixels).all():
+        reasons.append(_NOT_FINITE)
     limits = int(grey.min()), int(grey.max())
     # A live site must recognise a picture that the source `images` has read before.
     stored = grey.squeeze().astype(np.uint8 if limits[0] >= 0 and limits[1] <= 255 else np.int32)
     signature = compute_signature(stored) if len(grey) == 1 else compute_volume_signature(grey)
     geometry = Geometry.from_affine(INDEX_AFFINE, grey.shape)
     fingerprints = (hash_pixels(stored),)
-    return grey, VolumeMetadata(geometry, OTHER, fingerprints, signature, (*reasons,), (), limits)
+    return values, VolumeMetadata(geometry, OTHER, fingerprints, signature, (*reasons,), (), limits)
 
 
 def find_network_box(voxels: Array, files: VolumeFiles, window: Window) -> tuple[slice, ...]:
@@ -212,9 +236,11 @@ def describe_volume_scan(files: VolumeFiles, facts: VolumeMetadata) -> StoredSca
     Raises:
         ScenarioError: E336 if the voxels are not CT numbers
     """
-    if facts.scale == OTHER and files.file:
+    if facts.scale == NORMALISED or (facts.scale == OTHER and files.file):
         problem = "volumes whose values are not CT numbers cannot be rescanned"
-        raise ScenarioError(codes.NEEDS_HU_AND_SPACING, problem, fix="give the CT in HU")
+        raise ScenarioError(
+            codes.NEEDS_HU_AND_SPACING, problem, fix="give the CT in HU, with a fixed window"
+        )
     steps = np.linalg.norm(facts.geometry.affine[:3, :3], axis=0).tolist()
     slice_mm = steps.pop(_find_table_axis(facts.geometry))
     scan = StoredScan(slice_mm=slice_mm)
@@ -244,11 +270,14 @@ def _find_table_axis(geometry: Geometry) -> int:
     return int(np.argmax(np.abs(axes[2]) / np.linalg.norm(axes, axis=0)))
 
 
-def _convert_to_hu(voxels: Array, where: str) -> tuple[Array, list[SkipReason]]:
+def _convert_to_hu(voxels: Array, where: str) -> tuple[Array, float, list[SkipReason]]:
     """Round the values of a volume file to int16, slice by slice.
 
+    Returns:
+        The rounded values, the largest absolute value before rounding, and warnings
+
     Raises:
-        DataError: E320 if the values are normalised; E332, a NotASliceError, if all are equal
+        DataError: E332, a NotASliceError, if all values are equal
     """
     hu = allocate_array(voxels.shape, np.int16)
     low = np.inf
@@ -267,16 +296,16 @@ def _convert_to_hu(voxels: Array, where: str) -> tuple[Array, list[SkipReason]]:
             "every voxel has the same value, so the volume is blank",
             where=where,
         )
-    if max(-low, high) < MAX_NORMALISED:
-        raise DataError(
-            codes.NOT_HOUNSFIELD,
-            f"the voxel values cannot be HU, as all are within {MAX_NORMALISED} of 0"
-            " (scaled to 0..1, z-scored or a mask?)",
-            where=where,
-            fix="give the CT in HU, as it was before any normalisation",
-        )
-    reasons = [_NOT_FINITE] if is_filled else []
-    return hu, reasons
+    return hu, max(-low, high), [_NOT_FINITE] if is_filled else []
+
+
+def _make_not_hu_error(where: str) -> DataError:
+    problem = (
+        f"the voxel values cannot be HU, as all are within {MAX_NORMALISED} of 0"
+        " (scaled to 0..1, z-scored or a mask?)"
+    )
+    fix = f"give a CT in HU, as it was before any normalisation; {ADVICE_WITHOUT_HU}"
+    return DataError(codes.NOT_HOUNSFIELD, problem, where=where, fix=fix)
 
 
 def _hash_upright(hu: Array, affine: Affine) -> bytes:

@@ -83,6 +83,7 @@ from p2pftl.learning.model_card import (
     get_series_choice,
     get_spacing,
     get_window,
+    is_normalised,
     is_read_in_colour,
 )
 from p2pftl.learning.result_cache import Predictor
@@ -101,7 +102,7 @@ BATCH = 256  # images in memory at once
 MAX_EXAMPLES = 48
 MIN_SHARE_IN_WINDOW = 0.01
 
-_OTHER_CHANNEL = SkipReason(codes.NOT_A_CT_SLICE, "left out: their names indicate a non-CT channel")
+_OTHER_CHANNEL = SkipReason(codes.NOT_A_CT_SLICE, "left out: their names indicate another channel")
 _FAINT = SkipReason(
     codes.UNREADABLE_IMAGE,
     "have 16 bits and hardly any contrast in the range of the training images",
@@ -639,7 +640,7 @@ def _read_volumes(
             finder.notes.reasons["files"].append(_OTHER_CHANNEL)
             continue
         try:
-            hu, facts = read_volume(volume)
+            hu, facts = read_volume(volume, normalise=is_normalised(images))
         except DataError as error:
             finder.check_volumes([volume], [error], get_window(images))
             continue
@@ -661,7 +662,7 @@ def _read_pictures(
     is_empty = True
     for picture in track_items("predicting images", pictures):
         with own.skip_on_error("images"):
-            grey, facts = read_volume(picture)
+            grey, facts = read_volume(picture, normalise=is_normalised(images))
             own.reasons["images"] += facts.reasons
             if np.mean(np.abs(grey - centre) <= width / 2) < MIN_SHARE_IN_WINDOW:
                 own.reasons["images"].append(_OUTSIDE_WINDOW)

@@ -43,6 +43,7 @@ from p2pftl.learning.model_card import (
     InputPreprocessingInfo,
     adapt_input_to_dicom,
     get_series_choice,
+    get_window,
     is_read_in_colour,
 )
 from p2pftl.reporting.results.event_log import EVENTS_FILE
@@ -142,7 +143,7 @@ class LabelledData:
         images = _get_preprocessing(self.model, self.source)
         cohort: Any = self.source.read(samples)
         if images["window"]:
-            cohort = replace(cohort, window=tuple(images["window"]))
+            cohort = replace(cohort, window=get_window(images))
         if isinstance(cohort, VolumeCohort):
             return replace(cohort, nested=images.get("nested", {}))
         return attach_bags(cohort, samples, self.model.pooling)

@@ -36,7 +36,7 @@ _COMMENTS = {
     "classes": "the classes to learn; other images are left out, and other boxes are background",
     "structures": "name: pattern for its name or number in the masks; from a sample of cases",
     "complete": "if a mask lacks one of these structures, it counts as absent, not unlabelled",
-    "window": "centre and width of the grey values; guessed from your files",
+    "window": "[centre, width], or per_image without a common unit; guessed from your files",
     "size": "width and height of the network's input, in pixels",
     "spacing": "volumes are resampled to this voxel size, mm",
     "split": "how patients are distributed; uneven: {use: dirichlet, alpha: 0.5}",

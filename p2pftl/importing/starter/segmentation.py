@@ -24,8 +24,9 @@ from p2pftl.core.utils.progress import track_items
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, Sample
-from p2pftl.data.sources.volumes import GREY_WINDOW, Volumes
+from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.fingerprint import CaseFingerprint, StructureFingerprint
+from p2pftl.data.volumes.normalisation import GREY_WINDOW, PER_IMAGE, resolve_window
 from p2pftl.data.volumes.scales import HU, NO_AIR, SHIFTED
 from p2pftl.importing.imported_data import sample_evenly
 from p2pftl.scenario.schema import Scenario
@@ -88,7 +89,9 @@ def derive_settings(scenario: Scenario) -> dict[str, Choice]:
         settings = _Rules(source, cases).choose_settings(max(1, len(training) // len(twins)))
         # Floats, as in a loaded scenario, because the cache's key is the text of the values.
         grid: dict[str, Any] = {
-            key: tuple(map(float, settings[key].value)) for key in settings.keys() & GRID_KEYS
+            key: tuple(map(float, settings[key].value))
+            for key in settings.keys() & GRID_KEYS
+            if settings[key].value != PER_IMAGE
         }
         with suppress(DataError):  # the settings stand, and the next listing reports the fault
             _list_samples(scenario, replace(source, **grid), scanners)
@@ -134,6 +137,8 @@ class _Rules:
 
         Covering all values would leave little contrast in soft tissue beside bone or air.
         """
+        if self.source.is_normalised:
+            return Choice(PER_IMAGE, "the values are not HU; for CT, give [centre, width]")
         if self.source.pictures and self.source.window == GREY_WINDOW:
             return Choice(GREY_WINDOW, "centre and width: 8-bit pictures are windowed already")
         inside = [[one.values for one in own] for own in self.structures.values()]
@@ -160,7 +165,7 @@ class _Rules:
     @cached_property
     def extent(self) -> Floats:
         """The median side lengths of the part of a case that is segmented."""
-        centre, width = self.window.value
+        centre, width = resolve_window(self.window.value)
         black = -math.inf if self.source.pictures else centre - width / 2
         return np.asarray(np.median([case.measure_extent(black) for case in self.cases], axis=0))
 

@@ -26,6 +26,7 @@ from p2pftl.importing.starter.detection import choose_classes_and_size
 from p2pftl.importing.starter.scenario_text import Study, format_scenario, read_template
 from p2pftl.importing.starter.segmentation import derive_settings
 from p2pftl.importing.starter.sites import choose_twins, list_origins
+from p2pftl.importing.starter.volume_window import add_volume_window
 from p2pftl.importing.volume_masks import make_pattern
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.schema import NAME_PATTERN, Scenario
@@ -100,6 +101,7 @@ def write_starter_scenario(
     options = replace(options, classes=()) if keeps_all else options
     imported = import_folder(data, options)
     imported = _select_classes(imported, imported.categories if keeps_all else options.classes)
+    imported = add_volume_window(imported)
     case_file = name_case_file(imported, path.with_suffix(""))
     sheet = path.with_name(f"{path.stem}-cases.png") if previews else None
     for other in filter(None, (case_file if imported.rows else None, sheet)):

@@ -54,13 +54,14 @@ def test_nnunet_reader_extracts_ct_channel_from_4d_file(tmp_path: Path) -> None:
     check_ct(tmp_path, "E319")
 
 
-def test_nnunet_single_non_ct_channel_is_read_with_warning(tmp_path: Path) -> None:
-    check_ct(write_set(tmp_path, ["nonCT"]), "E320")
-
-
-def test_nnunet_multi_channel_dataset_without_ct_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=r"E334 .*dataset\.json"):
-        import_source(write_set(tmp_path, ["T2", "ADC"]))
+@pytest.mark.parametrize(("names", "notes"), [(["nonCT"], []), (["T2", "ADC"], ["E319"])])
+def test_nnunet_data_without_ct_have_their_first_channel_normalised(
+    tmp_path: Path, names: list[str], notes: list[str]
+) -> None:
+    data = import_folder(write_set(tmp_path, names), ImportOptions())
+    assert data.keys["window"] == "per_image"
+    assert [row["file"] for row in data.rows] == [f"imagesTr/{SECRET}_0000.nii.gz"]
+    assert [note.code for note in data.notes if "channel" in note.problem] == notes
 
 
 def test_nnunet_case_with_missing_ct_file_is_rejected(tmp_path: Path) -> None:

@@ -187,7 +187,7 @@ def test_16_bit_pages_keep_their_values_and_need_a_window(tmp_path: Path) -> Non
         for k in range(0, COUNT, 2):
             pages = [Image.fromarray(array[k + 1])]
             save(tmp_path / f"data/{folder}/{k}.tif", array[k], save_all=True, append_images=pages)
-    cohort = read(start_source(tmp_path / "data"))
+    cohort = read(replace(start_source(tmp_path / "data"), window=(25000, 50000)))
     np.testing.assert_array_equal(np.concatenate(cohort.volumes), deep)
     np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS)
     with pytest.raises(DataError, match="E330"):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import mmap
 import inspect
+import mmap
 import re
 from importlib import import_module
 from pathlib import Path
