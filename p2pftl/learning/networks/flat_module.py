@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -198,14 +198,19 @@ class FlatModule:
         return values.contiguous(memory_format=_CHANNELS_LAST[values.dim()])
 
     @contextmanager
-    def use_float32(self) -> Iterator[None]:
-        """Temporarily compute in float32, as saved models do."""
+    def use_full_precision(self) -> Iterator[None]:
+        """Temporarily compute as saved models do: in float32, and GroupNorm with channels first.
+
+        With channels last, GroupNorm on a CPU loses three digits on large images.
+        """
         compute = self.compute
         self.compute = replace(self.compute, precision="fp32")
-        try:
+        with ExitStack() as stack:
+            stack.callback(setattr, self, "compute", compute)
+            for layer in self.module.modules():
+                if isinstance(layer, nn.GroupNorm):
+                    stack.enter_context(layer.register_forward_pre_hook(_make_contiguous))
             yield
-        finally:
-            self.compute = compute
 
     def load(self, vector: Vector) -> None:
         """Set all parameters and statistics to `vector`."""
@@ -389,6 +394,10 @@ class FlatModule:
                 parameter.data = (
                     self.apply_memory_format(values) if is_ordered else values.contiguous()
                 )
+
+
+def _make_contiguous(_: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    return tuple(values.contiguous() for values in inputs)
 
 
 def _list_entries(module: nn.Module, structure: NetworkStructure) -> Iterable[ModuleEntry]:

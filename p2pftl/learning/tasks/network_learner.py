@@ -378,7 +378,7 @@ class NetworkLearner(Learner):
         self.model.load(vector)
         self.model.freeze()
         layers = self.cache.wrap_frozen_layers(self.count_cacheable_groups(self.last_round))
-        with self.model.use_float32():
+        with self.model.use_full_precision():
             return [self.model.forward_from(layers.look_up_batch(images), layers.depth).cpu()]
 
     def with_last_round(self, round: int) -> Self:

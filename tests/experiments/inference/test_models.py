@@ -170,6 +170,18 @@ def test_predict_skips_volumes_with_wrong_intensity_scale_and_writes_no_cache(
     assert not (tmp_path / "empty").exists()
 
 
+@pytest.mark.slow
+def test_model_for_large_patches_reproduces_the_outputs_of_its_run(tmp_path: Path) -> None:
+    pixels = np.random.default_rng(0).integers(0, 256, (6, 32, 32), np.uint8)
+    np.savez(tmp_path / "set.npz", images=pixels, masks=(pixels > 128).astype(np.uint8))
+    data = {"use": "volumes", "pictures": True, "path": tmp_path / "set.npz"}
+    task = {"use": "segmentation", "patch": [512, 512], "width": 4}
+    training = {"steps": 1, "batch": 1}
+    run = train(tmp_path / "run", data | {"structures": {"a": "1"}}, task=task, training=training)
+    model = load_model(run.path / "models/ct-01.safetensors")
+    assert model.self_check_difference == pytest.approx(0, abs=1e-5)
+
+
 def test_predicted_masks_align_with_nifti_and_dicom_input(tmp_path: Path) -> None:
     highdicom, nibabel = pytest.importorskip("highdicom"), pytest.importorskip("nibabel")
     for seed in range(6):
