@@ -56,4 +56,5 @@ def compute_partial_label_loss(
     if balance:
         dice = (1 - balance) * dice + balance * (1 + dice.log())
     is_present = (counts[:, 1:] * contoured).sum(0) > 0
-    return cross_entropy + 1 - (dice * is_present).sum() / is_present.sum().clamp(min=1)
+    mean_dice = (dice * is_present).sum() / is_present.sum().clamp(min=1)
+    return cross_entropy + is_present.any() - mean_dice  # without a structure, no Dice loss

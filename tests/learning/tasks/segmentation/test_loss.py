@@ -53,3 +53,10 @@ def test_segmentation_loss_has_zero_gradient_without_labelled_structures() -> No
     compute_partial_label_loss(logits, targets(False, False)).backward()
     assert logits.grad is not None
     torch.testing.assert_close(logits.grad, torch.zeros_like(logits), atol=1e-7, rtol=0)
+
+
+def test_correct_prediction_of_an_empty_mask_has_no_loss() -> None:
+    logits = torch.zeros(1, 3, 2, 3)
+    logits[:, 0] = 30
+    empty = PatchTargets(torch.zeros_like(MASKS), torch.tensor([[True, True]]))
+    assert compute_partial_label_loss(logits, empty) == pytest.approx(0, abs=1e-6)
