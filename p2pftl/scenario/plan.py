@@ -255,6 +255,7 @@ class Plan(Federation):
             **source,
             **timing,
             **self._describe_shares(),
+            **self._describe_loss_limit(),
             **describe_attacks(scenario),
             **describe_robustness(
                 scenario,
@@ -268,6 +269,11 @@ class Plan(Federation):
         }
 
     # ------------------------------------------------------------------ parts of the facts
+
+    def _describe_loss_limit(self) -> StoredPlanInfo:
+        limit = self.scenario.task.choose_loss_limit(self.catalogue)
+        has_task_loss = isinstance(self.scenario.training.loss, str)
+        return {"loss_limit": limit} if limit and has_task_loss else {}
 
     def _describe_model(self) -> PlannedModelInfo:
         scenario = self.scenario

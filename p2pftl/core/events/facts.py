@@ -94,6 +94,13 @@ class PlannedModelInfo(TypedDict, total=False):
     public_images: str
 
 
+class LossLimit(TypedDict):
+    """The final training loss above which a run has not learnt, and what to change then."""
+
+    limit: float
+    advice: str
+
+
 class DatasetInfo(TypedDict, total=False):
     """The data of all twins.
 
@@ -248,6 +255,7 @@ class StoredPlanInfo(TypedDict, total=False):
     exchange: bool
     duration: float
     unequal_shares: str
+    loss_limit: LossLimit
     source: SourceTaskInfo
     attacks: Mapping[str, Sequence[str]]
     attack_script: Sequence[str]

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
+from statistics import median
 from typing import Any, ClassVar, cast
 
 import numpy as np
@@ -88,11 +89,12 @@ class _ListedCase:
 class _CaseSample(VolumeSample):
     """A volume sample with the names of its annotated structures.
 
-    All samples share the same `decoder` and `nested`.
+    `shape` is that of the training grid. All samples share the same `decoder` and `nested`.
     """
 
     contoured: tuple[str, ...] = field(kw_only=True, repr=False, compare=False)
     present: frozenset[str] = field(kw_only=True, repr=False, compare=False)
+    shape: tuple[int, ...] = field(kw_only=True, repr=False, compare=False)
     decoder: CaseDecoder = field(kw_only=True, repr=False, compare=False)
     nested: Nesting = field(kw_only=True, repr=False, compare=False)
 
@@ -189,7 +191,11 @@ class Volumes(VolumeSource):
         catalogue = super().list_samples(scanners, seed)
         nested = cast("Nesting", catalogue.input_facts.get("nested", {}))
         cases = cast("Sequence[_CaseSample]", catalogue.samples)
-        return replace(catalogue, samples=tuple(replace(one, nested=nested) for one in cases))
+        return replace(
+            catalogue,
+            samples=tuple(replace(one, nested=nested) for one in cases),
+            slice_shape=tuple(map(median, zip(*(one.shape[1:] for one in cases), strict=True))),
+        )
 
     def _list_volumes(self, listing: CaseList, finder: VolumeFinder) -> Listing:
         self._check_structures()
@@ -348,7 +354,10 @@ class Volumes(VolumeSource):
             names=(name,) if is_named or not case.row else (),  # rows can be renumbered
             row=ManifestRow(case.where, case.image, "", split=case.split, scanner=case.site),
             make_sample=partial(
-                make_sample, contoured=own.contoured, present=own.present_structures
+                make_sample,
+                contoured=own.contoured,
+                present=own.present_structures,
+                shape=(own.facts.grid or own.facts.volume.geometry).shape,
             ),
             slice_mm=0.0 if self.pictures else thickness,
             signature=own.facts.volume.signature,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, Self
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.core.events.facts import LossLimit
 from p2pftl.core.metrics import ImageMetric, MetricSet
 from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.requirements import Component
@@ -246,6 +247,10 @@ class TaskPolicy(Component, ABC):
     def describe_settings(self) -> str:
         """Describe the settings that `fit_to_data` chose, for the printed run plan."""
         return ""
+
+    def choose_loss_limit(self, catalogue: Catalogue) -> LossLimit | None:
+        """Return the training loss that is too high for a finished run, or None if any will do."""
+        return None
 
     def choose_pooling(self, negative: int | None) -> Pooling | None:
         """Return how to pool the outputs of slices that share one label, such as a series.

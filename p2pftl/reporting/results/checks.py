@@ -211,6 +211,16 @@ def _describe_twins_without_gpu(run: Evidence) -> str:
     )
 
 
+def _describe_high_loss(run: Evidence) -> str:
+    loss = run.state.mean_loss() or 0.0
+    judged = run.facts.loss_limit
+    if not (judged and run.state.ran_to_end and loss > judged["limit"]):
+        return ""
+    return (
+        f"the models have learnt little: the training loss is still {loss:.2f}; {judged['advice']}"
+    )
+
+
 def _describe_unfinished_twins(run: Evidence) -> str:
     rows = run.state.honest_twin_statuses
     early = sum(row.round < run.state.rounds for row in rows)
@@ -441,11 +451,14 @@ CHECKS: list[Check] = [
     # Training
     Rule(codes.SETTING_NOTE, Level.NOTE, _describe_twins_without_gpu),
     Rule(codes.MODEL_NOTE, Level.NOTE, lambda run: run.facts.model.get("notes", ())),
+    Rule(codes.HIGH_TRAINING_LOSS, Level.WARNING, _describe_high_loss),
     Rule(
         codes.NOT_CONVERGED,
         Level.NOTE,
         lambda run: run.state.describe_rising_score(),
-        when=lambda run: not run.state.diagnose_validation_scores()[1],
+        when=lambda run: (
+            not (run.state.diagnose_validation_scores()[1] or _describe_high_loss(run))
+        ),
     ),
     Rule(codes.ENDED_EARLY, Level.NOTE, lambda run: run.state.describe_early_stop()),
     Rule(

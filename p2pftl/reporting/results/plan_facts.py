@@ -15,6 +15,7 @@ from p2pftl.core.events.facts import (
     DatasetInfo,
     IncidentInfo,
     LiveSiteInfo,
+    LossLimit,
     PlannedModelInfo,
     PredictedCost,
     PrivacyInfo,
@@ -89,6 +90,7 @@ class PlanInfo:
     exchange: bool = True
     duration: float | None = None
     unequal_shares: str = ""
+    loss_limit: LossLimit | None = None
     source: SourceTaskInfo = field(default_factory=SourceTaskInfo)
     attacks: Mapping[str, Sequence[str]] = field(default_factory=dict)
     attack_script: Sequence[str] = ()

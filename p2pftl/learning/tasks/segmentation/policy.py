@@ -5,6 +5,7 @@ This module imports no torch, so that reading a scenario is fast.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,7 @@ from annotated_types import Ge, Interval, Le, MultipleOf
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.core.events.facts import LossLimit
 from p2pftl.core.intervals import Floats, estimate_mean, estimate_proportion
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.plugins.requirements import Conflict
@@ -35,6 +37,7 @@ from p2pftl.learning.tasks.network_task import NetworkTask
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
+    from p2pftl.data.cohort import Catalogue
     from p2pftl.data.volumes.cohort import VolumeCohort
     from p2pftl.learning.model_card import ModelCard
     from p2pftl.learning.tasks.segmentation.patches import PatchTargets
@@ -75,6 +78,8 @@ DEFAULT_PATCHES = {2: (64, 64), 3: (32, 32, 32)}
 DEFAULT_WIDTHS = {2: 8, 3: 16}
 LEVELS = {2: 4, 3: 3}
 """Levels of the U-Net."""
+HIGH_LOSS = 0.8  # the Dice term alone is about 1 for a network that finds nothing
+MIN_SHARE_IN_VIEW = 0.5  # of a slice; with less, a lack of context is the likeliest cause
 
 
 @dataclass(frozen=True)
@@ -171,6 +176,17 @@ class Segmentation(NetworkTask):
 
     def describe_goal(self, classes: tuple[str, ...]) -> str:
         return f"to segment structures ({', '.join(classes)})"
+
+    def choose_loss_limit(self, catalogue: Catalogue) -> LossLimit:
+        sides = zip(self.window[-2:], catalogue.slice_shape, strict=False)
+        share = math.prod(min(1, patch / image) for patch, image in sides)
+        advice = "raise rounds first, and then try a lower training.lr"
+        if share < MIN_SHARE_IN_VIEW:
+            advice = (
+                f"a patch shows only {100 * share:.0f} % of a typical slice, so first raise"
+                " data.spacing, or task.patch if the structures are thin"
+            )
+        return {"limit": HIGH_LOSS, "advice": advice}
 
     def build_network(self, data: DataShape) -> nn.Module:
         from p2pftl.learning.tasks.segmentation.network import UNet, VolumeUNet

@@ -1,0 +1,77 @@
+"""Test the warning about a segmentation that has not learnt its training data."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from p2pftl.core import codes, events
+from p2pftl.core.findings import Level
+from p2pftl.reporting.results.checks import assess
+from p2pftl.reporting.results.evidence import Evidence
+from p2pftl.reporting.results.run_state import RunState
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.plan import compile_plan
+from tests.support.data.mask_pictures import write_pictures
+
+SCENARIO = {
+    "name": "s",
+    "rounds": 1,
+    "topology": {"use": "ring", "twins": 2},
+    "task": {"use": "segmentation", "patch": [24, 24]},
+    "data": {"use": "volumes", "pictures": True, "structures": {"kidney": "1"}},
+}
+
+
+def list_warnings(folder: Path, loss: float, *settings: str, status: str = "done") -> list[str]:
+    """Return the warnings of a run on pictures of 40 x 48 pixels that ends with `loss`."""
+    write_pictures(folder)
+    rows = [f"images/{file.name},masks/{file.name}" for file in sorted(folder.glob("images/*"))]
+    (folder / "cases.csv").write_text("\n".join(["file,mask", *rows]))
+    (folder / "s.yaml").write_text(yaml.safe_dump(SCENARIO))
+    scenario = load_scenario(folder / "s.yaml", [f"data.path={folder / 'cases.csv'}", *settings])
+    facts: Any = compile_plan(scenario).to_plan_info()
+    state = RunState()
+    state.apply_event(
+        events.RunPlanned(t=0, name="s", seed=1, rounds=1, classes=(), synthetic=False, facts=facts)
+    )
+    state.apply_event(
+        events.TrainingFinished(
+            t=1, twin="ct-01", round=0, loss=loss, samples=8, steps=1, trained=1
+        )
+    )
+    state.apply_event(events.RunFinished(t=2, status=status))
+    found = [one for one in assess(Evidence(state)) if one.code == codes.HIGH_TRAINING_LOSS]
+    assert all(one.level is Level.WARNING for one in found)
+    return [one.text for one in found]
+
+
+def test_high_loss_with_a_small_view_advises_more_context(tmp_path: Path) -> None:
+    (text,) = list_warnings(tmp_path, 0.94)
+    assert "0.94" in text
+    assert "30 %" in text
+    assert "data.spacing" in text
+
+
+@pytest.mark.parametrize("setting", ["task.patch=[40,48]", "data.spacing=[1,2,2]"])
+def test_high_loss_with_the_whole_slice_in_view_advises_more_rounds(
+    tmp_path: Path, setting: str
+) -> None:
+    (text,) = list_warnings(tmp_path, 0.94, setting)
+    assert "rounds" in text
+    assert "data.spacing" not in text
+
+
+@pytest.mark.parametrize(("loss", "status"), [(0.5, "done"), (0.94, "interrupted")])
+def test_low_loss_or_unfinished_run_gets_no_warning(
+    tmp_path: Path, loss: float, status: str
+) -> None:
+    assert not list_warnings(tmp_path, loss, status=status)
+
+
+def test_custom_loss_is_not_judged(tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text("def loss(outputs, targets):\n    return outputs.mean()\n")
+    assert not list_warnings(tmp_path, 0.94, "training.loss=mine:loss")
