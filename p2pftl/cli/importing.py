@@ -100,6 +100,14 @@ def new(
             help="The classes or structures to use, separated by commas, or 'all'.",
         ),
     ] = None,
+    minutes: Annotated[
+        float | None,
+        option(
+            metavar="N",
+            help="For masks: training time of each twin on one CPU core. Default: grows with the"
+            " data, up to 10.",
+        ),
+    ] = None,
     previews: Annotated[
         bool, typer.Option("--previews", help="Also draw a few patients' images with their labels.")
     ] = False,
@@ -111,7 +119,9 @@ def new(
     from p2pftl.importing.starter.template import write_starter_scenario
 
     options = _read_options(context)
-    starter = write_starter_scenario(name, data, options, previews=previews, force=force)
+    starter = write_starter_scenario(
+        name, data, options, minutes=minutes, previews=previews, force=force
+    )
     path = starter.path
     if starter.found:
         print_text(f"found {starter.found}")

@@ -59,8 +59,10 @@ def write_case(
         nibabel.save(image, folder / "data" / name / f"{number}.nii")
 
 
-def load_starter(folder: Path) -> Any:
-    starter = write_starter_scenario(str(folder / "s"), data=folder / "data", force=True)
+def load_starter(folder: Path, minutes: float | None = None) -> Any:
+    starter = write_starter_scenario(
+        str(folder / "s"), folder / "data", minutes=minutes, force=True
+    )
     return load_scenario(starter.path)
 
 
@@ -111,27 +113,29 @@ def test_thick_coronal_or_sagittal_slices_get_a_3d_network(
     assert not scenario.builds_on_backbone
 
 
-@pytest.mark.parametrize(("side", "pixel", "patch", "balance"), [(4, 1, 96, 0.3), (80, 2, 64, 0)])
-def test_large_slices_are_coarsened_only_for_large_structures(
-    tmp_path: Path, side: int, pixel: float, patch: int, balance: float
+@pytest.mark.parametrize(("side", "pixel", "balance"), [(4, 1, 0.3), (12, 3, 0.3), (80, 3.64, 0)])
+def test_large_slices_are_coarsened_to_one_patch_unless_a_structure_is_thin(
+    tmp_path: Path, side: int, pixel: float, balance: float
 ) -> None:
-    scenario = make_starter(tmp_path, size=320, side=side)
+    for number in range(CASES):
+        write_case(tmp_path, number, size=320, side=side)
+    scenario = load_starter(tmp_path, minutes=1)
     assert scenario.data.source.spacing[1:] == (pixel, pixel)
-    assert scenario.task.patch == (patch, patch)
+    assert scenario.task.patch == (88, 88)
     assert scenario.task.balance == balance
 
 
-@pytest.mark.parametrize(
-    ("growth", "left", "is_mirrored"), [(1, 15, True), (1, 17, False), (0, 15, False)]
-)
-def test_only_structures_without_a_typical_size_or_side_are_mirrored(
-    tmp_path: Path, growth: int, left: int, is_mirrored: bool
+def test_structure_on_one_side_is_not_mirrored_however_the_files_are_oriented(
+    tmp_path: Path,
 ) -> None:
-    for number in range(CASES):
-        write_case(tmp_path, number, side=3 + growth * 3 * (number % 3), left=left)
+    for number in range(2 * CASES):
+        write_case(tmp_path, number, left=20)
+    for file in tmp_path.glob("data/*/*[02468].nii"):
+        image = nibabel.load(file, mmap=False)
+        nibabel.save(image.as_reoriented([[0, -1], [1, -1], [2, 1]]), file)
     scenario = load_starter(tmp_path)
-    assert scenario.training.flip == is_mirrored
-    assert (scenario.task.rotation == 180) == is_mirrored
+    assert not scenario.training.flip
+    assert scenario.task.rotation == 10
 
 
 @pytest.mark.parametrize("faulty", [0, 1])

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from itertools import permutations
 
 import numpy as np
+from PIL import Image
 
 from p2pftl.core.intervals import Floats
 from p2pftl.data.volumes.geometry import Array
@@ -19,6 +20,7 @@ from p2pftl.data.volumes.regions import Region, sample_intensities
 from p2pftl.data.volumes.volume_reader import VolumeMetadata
 
 _PERCENTILES = np.arange(0.5, 100)
+_THUMBNAIL = (8, 8)
 
 
 @dataclass(frozen=True)
@@ -27,19 +29,18 @@ class StructureFingerprint:
 
     Attributes:
         values, rim_values: 100 evenly spaced percentiles inside and around the structure
-        area: mean cross-section, over the slices that show the structure
+        slices: number of slices that show the structure
+        area: mean cross-section in those slices
         width: 4 area / perimeter, which is the side of a square, and small for thin shapes
-        extent: the longer side of its bounding box within the slices
-        side: -1 or 1 if it lies wholly on one side of the image's midline, else 0
+        thumbnail: [8, 8], where in the slices the structure lies
     """
 
     values: Floats
     rim_values: Floats
-    volume: float
+    slices: int
     area: float
     width: float
-    extent: float
-    side: int
+    thumbnail: Floats
 
 
 @dataclass(frozen=True)
@@ -49,11 +50,13 @@ class CaseFingerprint:
     Attributes:
         scale: the guessed intensity scale, one of `scales.SCALES`
         profiles: for each axis, the highest value in each plane across that axis
+        thumbnail: [8, 8], the mean of the slices
     """
 
     spacing: Floats
     scale: str
     profiles: tuple[Array, ...]
+    thumbnail: Floats
     structures: Mapping[str, StructureFingerprint]
 
     def measure_extent(self, black: float) -> Floats:
@@ -78,7 +81,11 @@ def measure_case(
         if region.size
     }
     return CaseFingerprint(
-        lengths[order], volume.scale, tuple(profiles[axis] for axis in order), structures
+        lengths[order],
+        volume.scale,
+        tuple(profiles[axis] for axis in order),
+        _make_thumbnail(voxels.mean(order[0], keepdims=True), steps, order),
+        structures,
     )
 
 
@@ -87,22 +94,30 @@ def _measure_structure(
 ) -> StructureFingerprint:
     """Measure a region, given the voxels' steps [3, axes] and the axes in upright `order`."""
     mask = region.to_mask().transpose(order)
-    thickness, height, width = np.linalg.norm(steps, axis=0)[order].tolist()
+    _, height, width = np.linalg.norm(steps, axis=0)[order].tolist()
     total_area = region.size * height * width
     perimeter = sum(
         length * np.count_nonzero(np.diff(mask, axis=axis, prepend=False, append=False))
         for axis, length in ((1, width), (2, height))
     )
-    columns = region.box[order[2]]
-    midline = voxels.shape[order[2]] / 2
-    side = int(columns.start >= midline) - int(columns.stop <= midline)
+    slices = int(np.count_nonzero(mask.any((1, 2))))
+    margins = np.array([(side.start, -side.stop) for side in region.box])
+    margins[:, 1] += voxels.shape
+    margins[order[0]] = 0
+    shadow = np.pad(region.to_mask().any(order[0], keepdims=True), margins)
     inside, rim = sample_intensities(voxels, region)
     return StructureFingerprint(
         values=np.percentile(inside, _PERCENTILES),
         rim_values=np.percentile(rim if rim.size else inside, _PERCENTILES),
-        volume=total_area * thickness,
-        area=total_area / np.count_nonzero(mask.any((1, 2))),
+        slices=slices,
+        area=total_area / slices,
         width=4 * total_area / perimeter,
-        extent=max(mask.shape[1] * height, mask.shape[2] * width),
-        side=side * int(np.sign(steps[0, order[2]])),
+        thumbnail=_make_thumbnail(shadow, steps, order),
     )
+
+
+def _make_thumbnail(plane: Array, steps: Floats, order: list[int]) -> Floats:
+    """Shrink a volume of one slice, and turn it upright, however its file is oriented."""
+    image = Image.fromarray(plane.transpose(order)[0].astype(np.float32))
+    reversed_axes = np.flatnonzero(steps[(1, 0), order[1:]] < 0).tolist()
+    return np.flip(np.array(image.resize(_THUMBNAIL, Image.Resampling.BILINEAR)), reversed_axes)

@@ -54,10 +54,10 @@ _DECLARATION_HINT = """\
   # Without patients, no method is called better than another, unless this is true:
   # one_image_per_patient: true"""
 _ROUNDS_COMMENT = "in each round, every twin learns from its own images, then from the other twins"
-_ENCODER = (
-    "model: timm/resnet18.a1_in1k    # the U-Net's encoder, pretrained on ImageNet;"
-    " downloaded once, 47 MB\n"
-)
+_ENCODER = """\
+model:
+  use: timm/resnet18.a1_in1k    # the U-Net's encoder, pretrained on ImageNet; a download of 47 MB
+"""
 _VOLUME_SIZE = "  size: 128    # slices are not enlarged; the head gets their mean and maximum\n"
 _WINDOWS = "  windows: [lung, soft_tissue, bone]    # CT windows as the three colour channels\n"
 _DETECTION_SOURCES = ("coco_boxes", "dicom_boxes")
@@ -186,11 +186,12 @@ def _render_segmentation(study: Study, rounds: int) -> str:
         key: _render_key(key, _quote(one.value), one.reason) + "\n"
         for key, one in study.derived.items()
     }
-    task_keys = ("dimensions", "context", "patch", "patches", "balance", "rotation", "zoom")
+    task_keys = ("dimensions", "context", "patch", "patches", "balance", "rotation")
     return Template(read_template("starter_segmentation.yaml").rstrip()).substitute(
-        model="" if study.is_3d else _ENCODER,
+        model="" if study.is_3d else _ENCODER + lines.get("levels", ""),
         task="".join(lines.get(key, "") for key in task_keys),
         training="".join(lines.get(key, "") for key in ("batch", "steps", "flip")),
+        lr=lines.get("lr", "  lr: 0.015\n"),
         every=math.ceil(0.75 * rounds),  # one earlier test shows whether the score still rises
     )
 

@@ -1,15 +1,22 @@
 """Derive the settings of a segmentation starter from a sample of its training masks.
 
 Each rule returns a value and its reason, and both go into the scenario file. Nothing is derived
-during a run, so a live site neither computes nor sends such statistics. The rules aim at minutes
-on a CPU, whereas those of nnU-Net aim at a day on a GPU.
+during a run, so a live site neither computes nor sends such statistics.
+
+The rules follow nnU-Net (Isensee et al. 2021, https://doi.org/10.1038/s41592-020-01008-z), with a
+time budget in place of its memory budget. The budget gives the size of a patch. The grid is made
+coarser until a patch covers a slice, and the network's depth follows from the patch. The rest of
+the budget gives the number of steps.
+
+Time is converted to pixels by a constant, so the same data give the same file on every machine.
 """
 
 from __future__ import annotations
 
 import math
+import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -37,27 +44,23 @@ SAMPLED_VOLUMES = 50
 SAMPLED_PICTURES = 200
 WINDOW_MARGIN = 0.1  # of the range of typical values, on each side
 MIN_CT_WINDOW = 200  # HU; a narrower window shows mostly noise
-# The grid is made coarser until a typical case has this size, or a structure would get too thin.
-VOLUME_VOXELS = 1_000_000
-SLICE_PIXELS = 160**2
+PIXELS_PER_MINUTE = 10_000_000  # in training, on one core of a 2 GHz Xeon
+BASE_PATCHES = 280  # in the default budget, times the cube root of a twin's contoured slices
+MAX_DEFAULT_MINUTES = 10
+BASE_PATCH_PIXELS = 88**2  # for a budget of one minute; grows with the cube root of the budget
+MAX_PATCH = 512  # the limit of `task.patch`
 MIN_STRUCTURE_WIDTH = 4  # voxels
-MIN_COARSENING = 1.25  # a smaller factor blurs the image, and saves little time
+MIN_FEATURE_MAP = 4  # pixels along the shorter side, at the encoder's last level
+MAX_LEVELS = 5  # a ResNet has no more
+BASE_RATE = 0.08  # Adam's best rate falls as layers get wider, https://arxiv.org/abs/2203.03466
 CONTEXT_PIXELS = 2  # how far the network sees across the slices
 MAX_CONTEXT = 3
 THICK_SLICE_RATIO = 3  # of a voxel's sides; nnU-Net calls such data anisotropic
 THICK_SLICES_PER_PATCH = 8
-MIN_PATCH = 48
-MAX_PATCH = 96
 RARE_SHARE = 0.02  # of a patch's voxels
 RARE_BALANCE = 0.3  # higher values make the predicted structures too large
-LESION_SIZE_RATIO = 2  # between the upper and lower quartile of the volumes; organs vary less
-ONE_SIDED_SHARE = 0.7  # of the cases
+MIN_AGREEMENT = 0.4  # of the cases' asymmetries: 1 if all are alike, near 0 if they are random
 PATCHES_PER_STEP = 8
-MIN_ROUNDS = 20
-MAX_ROUNDS = 60
-ROUNDS_PER_STRUCTURE = 4
-MIN_PATCHES_PER_ROUND = 40
-MAX_STEPS = 10
 
 
 class Choice(NamedTuple):
@@ -67,26 +70,34 @@ class Choice(NamedTuple):
     reason: str
 
 
-def derive_settings(scenario: Scenario) -> dict[str, Choice]:
+def derive_settings(
+    scenario: Scenario, add_twins: Callable[[Catalogue], Scenario], minutes: float | None = None
+) -> dict[str, Choice]:
     """Return the settings that suit a scenario's masks, by the last part of their keys.
 
     The result is empty if no sampled training case has a structure. The cases are left in the
     cache at the resulting spacing and window, so that a later listing need not read their files.
+
+    Args:
+        add_twins: returns the scenario with the twins that suit the listed cases
+        minutes: training time of each twin on one CPU core. None chooses it from the data.
 
     Raises:
         DataError: E3xx if the cases cannot be listed
     """
     source = scenario.data.source
     assert isinstance(source, Volumes)
-    twins = scenario.topology.build(scenario.seed).names
-    scanners = {name: scenario.build_scanner(name) for name in twins}
     with source.keep_originals() as originals:
         # All cases are read, because faulty cases and near copies affect the split.
-        catalogue = _list_samples(scenario, originals, scanners)
+        catalogue = _list_samples(scenario, originals, {})
+        scenario = add_twins(catalogue)
+        twins = scenario.topology.build(scenario.seed).names
+        scanners = {name: scenario.build_scanner(name) for name in twins}
         training = _select_training_samples(scenario, catalogue, scanners)
         sampled = sample_evenly(training, SAMPLED_PICTURES if source.pictures else SAMPLED_VOLUMES)
         cases = [source.measure_sample(one) for one in track_items("measuring masks", sampled)]
-        settings = _Rules(source, cases).choose_settings(max(1, len(training) // len(twins)))
+        cases_per_twin = max(1, len(training) // len(twins))
+        settings = _Rules(source, cases, cases_per_twin, minutes).choose_settings()
         # Floats, as in a loaded scenario, because the cache's key is the text of the values.
         grid: dict[str, Any] = {
             key: tuple(map(float, settings[key].value))
@@ -122,6 +133,8 @@ class _Rules:
 
     source: Volumes
     cases: Sequence[CaseFingerprint]
+    cases_per_twin: int
+    given_minutes: float | None
 
     @cached_property
     def structures(self) -> Mapping[str, Sequence[StructureFingerprint]]:
@@ -170,78 +183,93 @@ class _Rules:
         return np.asarray(np.median([case.measure_extent(black) for case in self.cases], axis=0))
 
     @cached_property
-    def spacing(self) -> Choice:
-        original = np.median([case.spacing for case in self.cases], axis=0)
-        depth = self.extent[0]
-        area = self.extent[1] * self.extent[2]
-        # Slices that are already thicker than the new voxels are not resampled.
-        slice_mm = max(original[0], math.cbrt(area * depth / VOLUME_VOXELS))
-        affordable = math.sqrt(area / min(SLICE_PIXELS, VOLUME_VOXELS * slice_mm / depth))
-        width = min(median(one.width for one in own) for own in self.structures.values())
-        side = min(affordable, width / MIN_STRUCTURE_WIDTH)
-        unit = "mm"
-        if self.source.pictures:
-            unit = "pixels"
-            side = round(side)
-        is_coarser = side > MIN_COARSENING * original
-        is_coarser[0] &= not self.has_single_slices
-        spacing = np.where(is_coarser, side, original).round(2).clip(0.1, 50)
-        origin = "coarser than the files, for speed" if is_coarser.any() else "as in the files"
-        reason = f"{origin}; the thinnest structure is about {width:.0f} {unit} wide"
-        return Choice(spacing.tolist(), reason)
-
-    @cached_property
-    def patch(self) -> Choice:
-        pixel = np.array(self.spacing.value[1:])
-        shape = self.extent[1:] / pixel
-        largest = max(median(one.extent for one in own) for own in self.structures.values())
-        wanted = np.clip(np.maximum(1.5 * largest / pixel, shape / 3), MIN_PATCH, MAX_PATCH)
-        patch = [max(16, 8 * math.ceil(side / 8)) for side in np.minimum(wanted, shape.round())]
-        reason = (
-            f"a typical slice has {shape[0]:.0f} x {shape[1]:.0f} pixels, and the largest structure"
-            f" spans {largest / min(pixel):.0f}"
-        )
-        return Choice(patch, reason)
+    def original_spacing(self) -> Floats:
+        return np.asarray(np.median([case.spacing for case in self.cases], axis=0))
 
     @property
     def has_single_slices(self) -> bool:
         return median(len(case.profiles[0]) for case in self.cases) == 1
 
-    def choose_settings(self, cases_per_twin: int) -> dict[str, Choice]:
+    @cached_property
+    def slice_axis(self) -> int:
+        """The axis across the slices: 0, unless they are thick and coronal (1) or sagittal (2)."""
+        is_thick = self.original_spacing >= THICK_SLICE_RATIO * np.median(self.original_spacing)
+        return 0 if self.has_single_slices else int(is_thick.argmax())
+
+    @cached_property
+    def minutes(self) -> Choice:
+        """Take the user's budget, or let it grow with the slices that a twin can learn from."""
+        if self.given_minutes:
+            return Choice(self.given_minutes, "as given")
+        slices = max(sum(one.slices for one in own) for own in self.structures.values())
+        contours = math.ceil(slices / len(self.cases) * self.cases_per_twin)
+        area = np.delete(self.extent / self.original_spacing, self.slice_axis).prod()
+        pixels = BASE_PATCHES * math.cbrt(contours) * min(area, BASE_PATCH_PIXELS)
+        minutes = min(math.ceil(100 * pixels / PIXELS_PER_MINUTE) / 100, MAX_DEFAULT_MINUTES)
+        return Choice(minutes, f"for {format_count(contours, 'contoured slice')}")
+
+    @property
+    def affordable_pixels(self) -> float:
+        """The largest area of a patch. A larger budget goes mostly into more steps."""
+        return BASE_PATCH_PIXELS * math.cbrt(self.minutes.value)
+
+    @cached_property
+    def spacing(self) -> Choice:
+        """Coarsen the grid until a patch covers a slice, unless a structure would get too thin."""
+        fitting = math.sqrt(np.delete(self.extent, self.slice_axis).prod() / self.affordable_pixels)
+        width = min(median(one.width for one in own) for own in self.structures.values())
+        side = min(fitting, width / MIN_STRUCTURE_WIDTH)
+        is_coarser = side > self.original_spacing
+        is_coarser[0] &= not self.has_single_slices
+        spacing = np.where(is_coarser, side, self.original_spacing).round(2).clip(0.1, 50)
+        origin = "coarser than the files, for context" if is_coarser.any() else "as in the files"
+        unit = "pixels" if self.source.pictures else "mm"
+        reason = f"{origin}; the thinnest structure is about {width:.0f} {unit} wide"
+        return Choice(spacing.tolist(), reason)
+
+    @cached_property
+    def patch(self) -> Choice:
+        """Cover as much of a typical slice as the budget allows, with the sides [2] in pixels."""
+        shape = np.delete(self.extent / self.spacing.value, self.slice_axis).round().clip(1)
+        longest = max(math.sqrt(self.affordable_pixels), self.affordable_pixels / shape.min())
+        # An image that exceeds the patch by a few pixels would take four windows instead of one.
+        sides = np.where(shape < longest + 8, np.ceil(shape / 8), round(longest / 8)) * 8
+        reason = f"as much of a typical slice ({shape[0]:.0f} x {shape[1]:.0f}) as the time allows"
+        return Choice(sides.clip(16, MAX_PATCH).astype(int).tolist(), reason)
+
+    def choose_settings(self) -> dict[str, Choice]:
         if not self.structures:
             return {}
         return {
             "window": self.window,
             "spacing": self.spacing,
-            **self.choose_network_input(),
+            **self.choose_network(),
             "balance": self.choose_balance(),
             **self.choose_augmentation(),
-            **self.choose_length(cases_per_twin),
+            **self.choose_length(),
         }
 
-    def choose_network_input(self) -> dict[str, Choice]:
+    def choose_network(self) -> dict[str, Choice]:
         """Choose between axial slices for the pretrained encoder and blocks for a 3D U-Net.
 
         In equal CPU time, slices give the higher Dice even on small 3D crops. The exception is
-        thick coronal or sagittal slices, whose axial sections show little.
+        thick coronal or sagittal slices, whose axial sections show little. The budget counts a
+        block of those as one slice, because the 3D U-Net is much cheaper for each voxel.
         """
-        spacing = np.array(self.spacing.value)
-        is_thick = spacing >= THICK_SLICE_RATIO * np.median(spacing)
-        if self.has_single_slices or not is_thick[1:].any():
+        if self.slice_axis:
+            plane = "coronal" if self.slice_axis == 1 else "sagittal"
+            block = np.insert(self.patch.value, self.slice_axis, THICK_SLICES_PER_PATCH)
             return {
-                "dimensions": Choice(2, "the slices suit the encoder, and train faster than 3D"),
-                "context": self._choose_context(),
-                "patch": self.patch,
+                "dimensions": Choice(3, f"the slices are thick and {plane}; 2D needs axial ones"),
+                "patch": Choice(block.tolist(), self.patch.reason),
             }
-        plane = "coronal" if is_thick[1] else "sagittal"
-        shape = (self.extent / spacing).round()
-        sides = np.where(is_thick, THICK_SLICES_PER_PATCH, shape.clip(1, MIN_PATCH))
+        levels = min(int(math.log2(min(self.patch.value) / MIN_FEATURE_MAP)), MAX_LEVELS)
         return {
-            "dimensions": Choice(3, f"the slices are thick and {plane}, but 2D needs axial ones"),
-            "patch": Choice(
-                [8 * math.ceil(side / 8) for side in sides],
-                f"a typical volume has {shape[0]:.0f} x {shape[1]:.0f} x {shape[2]:.0f} voxels",
-            ),
+            "levels": Choice(levels, "times the encoder halves a patch; more for larger patches"),
+            "lr": Choice(BASE_RATE / 2**levels, "halved with each level, which doubles the width"),
+            "dimensions": Choice(2, "the slices suit the encoder, and train faster than 3D"),
+            "context": self._choose_context(),
+            "patch": self.patch,
         }
 
     def _choose_context(self) -> Choice:
@@ -257,51 +285,55 @@ class _Rules:
 
     def choose_balance(self) -> Choice:
         area = min(np.mean([one.area for one in own]) for own in self.structures.values())
-        share = min(1, area / math.prod([*self.patch.value, *self.spacing.value[1:]]))
+        pixel = np.delete(self.spacing.value, self.slice_axis)
+        share = min(1, area / math.prod([*self.patch.value, *pixel]))
         reason = (
             f"extra weight for small structures: the smallest fills {100 * share:.1f} % of a patch"
         )
         return Choice(RARE_BALANCE if share < RARE_SHARE else 0, reason)
 
     def choose_augmentation(self) -> dict[str, Choice]:
-        if all(_is_like_lesion(name, own) for name, own in self.structures.items()):
-            return {
-                "rotation": Choice(
-                    180, "degrees: the structures vary in size and place, as lesions do"
-                ),
-                "zoom": Choice(1.4, ""),
-                "flip": Choice(True, "no structure keeps to one side"),
-            }
-        return {
-            "rotation": Choice(
-                10, "degrees: some structures keep their size or side, as organs do"
-            ),
-            "flip": Choice(False, "mirroring would confuse left and right organs"),
-        }
+        """Rotate freely only if the anatomy has no top, and mirror only if it has no left."""
+        groups = [self.cases, *self.structures.values()]
+        thumbnails = [np.array([one.thumbnail for one in own]) for own in groups]
+        has_left = any(_is_oriented(own, axis=2) for own in thumbnails)
+        has_left |= bool(re.search("(?i)left|right", " ".join(self.structures)))
+        has_top = any(_is_oriented(own, axis=1) for own in thumbnails)
+        rotation = Choice(180, "degrees: the images and structures have no typical orientation")
+        if has_top or has_left or self.slice_axis:
+            rotation = Choice(10, "degrees: the images or structures have a typical orientation")
+        flip = Choice(not has_left, f"left and right {'differ' if has_left else 'look alike'}")
+        return {"rotation": rotation, "flip": flip}
 
-    def choose_length(self, cases_per_twin: int) -> dict[str, Choice]:
+    def choose_length(self) -> dict[str, Choice]:
         # Patches of different cases teach more than patches of one. Batches of equal size avoid
         # a small last one, whose BatchNorm statistics are noisy.
-        batches = math.ceil(cases_per_twin / PATCHES_PER_STEP)
-        batch = math.ceil(cases_per_twin / batches)
+        batch = math.ceil(self.cases_per_twin / math.ceil(self.cases_per_twin / PATCHES_PER_STEP))
         patches = round(PATCHES_PER_STEP / batch)
-        steps = max(math.ceil(MIN_PATCHES_PER_ROUND / (batch * patches)), min(batches, MAX_STEPS))
-        rounds = min(MIN_ROUNDS + ROUNDS_PER_STRUCTURE * (len(self.structures) - 1), MAX_ROUNDS)
-        structures = format_count(len(self.structures), "structure")
+        minutes, origin = self.minutes
+        total = minutes * PIXELS_PER_MINUTE / math.prod([batch, patches, *self.patch.value])
+        # Long rounds let the twins drift apart, and short ones send more bytes. So both grow.
+        steps = math.ceil(math.sqrt(total) / 2)
+        rounds = math.ceil(total / steps)
+        budget = f"about {minutes:g} min on a CPU core for each twin, {origin}; see new --minutes"
         return {
-            "rounds": Choice(rounds, f"for {structures}; the report says if more would help"),
+            "rounds": Choice(rounds, budget),
             "batch": Choice(batch, "cases in a step"),
             "patches": Choice(patches, "from each case in a step"),
             "steps": Choice(
-                steps, f"in a round; a twin trains on about {format_count(cases_per_twin, 'case')}"
+                steps,
+                f"in a round; a twin sees {rounds * steps * batch * patches} patches of about"
+                f" {format_count(self.cases_per_twin, 'case')}",
             ),
         }
 
 
-def _is_like_lesion(name: str, found: Sequence[StructureFingerprint]) -> bool:
-    """Return whether a structure varies much in size, and keeps to neither side."""
-    if "left" in name.lower() or "right" in name.lower():
-        return False
-    small, large = np.percentile([one.volume for one in found], (25, 75))
-    is_one_sided = abs(np.mean([one.side for one in found])) >= ONE_SIDED_SHARE
-    return bool(large >= LESION_SIZE_RATIO * small and not is_one_sided)
+def _is_oriented(thumbnails: Floats, axis: int) -> bool:
+    """Return whether the thumbnails [cases, 8, 8] differ from their mirror images in the same way.
+
+    The differences are scaled to length 1. The mean of n random ones has a length of about
+    1 / sqrt(n), so a handful of cases counts as oriented, which is the safer error.
+    """
+    differences = thumbnails - np.flip(thumbnails, axis)
+    lengths = np.linalg.norm(differences, axis=(1, 2), keepdims=True)
+    return bool(np.linalg.norm((differences / lengths.clip(1e-6)).mean(0)) >= MIN_AGREEMENT)

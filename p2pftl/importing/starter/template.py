@@ -33,6 +33,7 @@ from p2pftl.scenario.schema import NAME_PATTERN, Scenario
 from p2pftl.scenario.shards import divide_among_twins, list_scenario_samples
 
 MIN_PATIENTS = 6  # two for each twin, and two to test on
+MAX_MINUTES = 100_000  # ten weeks of a CPU core, or about a day of a GPU
 _NO_OPTIONS = ImportOptions()
 
 
@@ -66,6 +67,7 @@ def write_starter_scenario(
     data: Path | None = None,
     options: ImportOptions = _NO_OPTIONS,
     *,
+    minutes: float | None = None,
     previews: bool = False,
     force: bool = False,
 ) -> StarterScenario:
@@ -77,11 +79,13 @@ def write_starter_scenario(
         target: path of the file; ".yaml" is added if it is missing
         data: folder, zip file or .npz file, or None for synthetic CT
         options: what the user states. Only the classes in `options.classes` are used.
+        minutes: for masks, the training time of each twin on one CPU core. None chooses it from
+            the data.
         previews: whether to write a contact sheet, which shows patients' images
 
     Raises:
         UsageError: E601 if a file exists already or cannot be written, E613 if its name is not
-            allowed for a scenario, or if the options contradict each other
+            allowed for a scenario, if the options contradict each other, or for invalid `minutes`
         DataError: E335 if the result is implausible; the errors of `import_folder` and the source
     """
     path = Path(target if target.endswith((".yaml", ".yml")) else f"{target}.yaml")
@@ -94,12 +98,14 @@ def write_starter_scenario(
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="give --data and one of the two")
     _check_is_free(path, force)
     if data is None:
+        _check_budget(minutes, has_masks=False)
         write_text(path, read_template("starter.yaml").replace("NAME", path.stem))
         return StarterScenario(path)
     has_chosen_classes = bool(options.classes)
     keeps_all = options.classes == (summary.ALL_CLASSES,)
     options = replace(options, classes=()) if keeps_all else options
     imported = import_folder(data, options)
+    _check_budget(minutes, has_masks=imported.use == "volumes")
     imported = _select_classes(imported, imported.categories if keeps_all else options.classes)
     imported = add_volume_window(imported)
     case_file = name_case_file(imported, path.with_suffix(""))
@@ -118,7 +124,7 @@ def write_starter_scenario(
             trial = _Trial(Path(folder, path.name), Path(folder, case_file.name))
             write_cases(imported, trial.case_file, options)
             try:
-                study, starter = trial.run(study, sheet, has_chosen_classes)
+                study, starter = trial.run(study, sheet, has_chosen_classes, minutes)
             except DataError as error:
                 if error.where.startswith(folder):  # the user cannot open the trial's table
                     error.where = str(data)
@@ -149,7 +155,7 @@ class _Trial:
     case_file: Path
 
     def run(
-        self, study: Study, sheet: Path | None, has_chosen_classes: bool
+        self, study: Study, sheet: Path | None, has_chosen_classes: bool, minutes: float | None
     ) -> tuple[Study, StarterScenario]:
         """List the cases as a run will, and return the completed study and its summary.
 
@@ -158,23 +164,27 @@ class _Trial:
         """
         data = study.data
         if data.use == "volumes":
-            study = replace(study, derived=derive_settings(self._load(study)))
+            derived = derive_settings(
+                self._load(study), lambda cases: self._load(_count_patients(study, cases)), minutes
+            )
+            study = replace(study, derived=derived)
         scenario = self._load(study)
         source = scenario.data.source
         catalogue = list_scenario_samples(scenario, {})
         if not has_chosen_classes:
             summary.check_structures_are_no_shades(data, catalogue)
-        patients = len({sample.patient for sample in catalogue.samples})
-        study = replace(study, patients=patients, has_patients=catalogue.group != "image")
-        shards, todo = _divide(self._load(study), catalogue, patients)
+        study = _count_patients(study, catalogue)
+        shards, todo = _divide(self._load(study), catalogue, study.patients)
         details = [*summary.describe_study(data, source, catalogue, study.sites, shards)]
         details += summary.describe_omissions(data, catalogue.notes)
         untested = summary.find_untested_classes(source, catalogue, shards)
-        if untested and patients >= MIN_PATIENTS:
+        if untested and study.patients >= MIN_PATIENTS:
             has_given_test = any(sample.split == "test" for sample in catalogue.samples)
             if not (has_chosen_classes or has_given_test or source.targets or data.use == "npz"):
                 raise summary.make_untested_error(source, catalogue, untested)
             details.append(("note", f"the test set has no case with {join_names(untested)}"))
+        if "rounds" in study.derived:
+            details.append(("training", study.derived["rounds"].reason))
         if study.sites.note:
             details.append(("note", study.sites.note))
         if sheet:
@@ -187,6 +197,12 @@ class _Trial:
     def _load(self, study: Study) -> Scenario:
         write_text(self.path, format_scenario(study, self.case_file))
         return load_scenario(self.path)
+
+
+def _count_patients(study: Study, catalogue: Catalogue) -> Study:
+    """Return the study with the number of listed patients, which sets the number of its twins."""
+    patients = len({sample.patient for sample in catalogue.samples})
+    return replace(study, patients=patients, has_patients=catalogue.group != "image")
 
 
 def _divide(
@@ -248,6 +264,15 @@ def _find_todo(data: ImportedData, case_file: Path) -> str:
         )
         return "; ".join(filter(None, steps))
     return ""
+
+
+def _check_budget(minutes: float | None, *, has_masks: bool) -> None:
+    if minutes is not None and not (has_masks and 0 < minutes <= MAX_MINUTES):
+        problem = (
+            f"a time budget needs data with masks, and a value above 0 and up to {MAX_MINUTES}"
+        )
+        fix = "correct the value, or leave it out and edit `rounds` in the scenario"
+        raise UsageError(codes.INVALID_OPTIONS, problem, where="--minutes", fix=fix)
 
 
 def _check_is_free(path: Path, force: bool) -> None:
