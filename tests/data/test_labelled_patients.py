@@ -98,6 +98,13 @@ def test_drawn_patients_have_class_mix_of_their_site(seed: int) -> None:
     assert {one.label for one in east.train} == {0, 1, 2}
 
 
+def test_limit_is_refused_with_noise_for_real_patients(tmp_path: Path) -> None:
+    scenario = SYNTHETIC | {"privacy": {"epsilon": 3, "randomness": "system"}}
+    with pytest.raises(P2pftlError, match="labelled_patients") as caught:
+        divide(tmp_path, scenario, labelled_patients={"east": 10})
+    assert caught.value.code == codes.PRIVACY_LEAK
+
+
 @pytest.mark.parametrize(
     ("data", "code", "hint"),
     [

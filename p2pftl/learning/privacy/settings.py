@@ -90,6 +90,10 @@ class Privacy(Component):
             leak = "the source task may train on the same patients"
             fix = "give the source task other patients, and remove `overlap`"
             yield make_privacy_leak_conflict("source.overlap", leak, fix)
+        if scenario.data.labelled_patients and self.randomness == "system":
+            leak = "one more patient changes which of the other patients are drawn"
+            fix = "list only the labelled patients in the table, or simulate with randomness: seed"
+            yield make_privacy_leak_conflict("data.labelled_patients", leak, fix)
 
     def plan_release(self) -> tuple[float, float]:
         """Return the noise scale and the epsilon for sharing class statistics once.
