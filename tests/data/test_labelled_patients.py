@@ -98,6 +98,22 @@ def test_drawn_patients_have_class_mix_of_their_site(seed: int) -> None:
     assert {one.label for one in east.train} == {0, 1, 2}
 
 
+def test_near_copy_of_a_drawn_patient_in_another_part_is_not_tested() -> None:
+    samples = tuple(
+        Sample(patient=f"p{k}", label=k % 2, file="", index=k, split="train" if k < 20 else "val")
+        for k in range(30)
+    )
+    groups = tuple(f"group {k % 20}" for k in range(30))
+    catalogue = Catalogue(
+        samples=samples, classes=("a", "b"), synthetic=True, unit="HU", fold_groups=groups
+    )
+    shards = {"east": Shard(samples[:20], samples[20:], ())}
+    east = limit_labelled_patients(shards, catalogue, {"east": 10}, 0.2, seed=1)["east"]
+    drawn = {groups[one.index] for one in east.train + east.validation}
+    assert {*east.test} == {one for one in samples if groups[one.index] not in drawn}
+    assert len(east.own_test) == len(east.test) < 20
+
+
 def test_limit_is_refused_with_noise_for_real_patients(tmp_path: Path) -> None:
     scenario = SYNTHETIC | {"privacy": {"epsilon": 3, "randomness": "system"}}
     with pytest.raises(P2pftlError, match="labelled_patients") as caught:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, Sample, Shard
 from p2pftl.data.holdout.shards import check_shards, choose_validation_patients
+from p2pftl.data.patients import merge_linked_patient_keys
 from p2pftl.data.split import group_by_patient, interleave_classes
 
 
@@ -22,7 +23,8 @@ def limit_labelled_patients(
     """Return shards in which each twin of `limits` has that many patients outside the test set.
 
     The patients are drawn with the class mix of their twin, and a larger limit includes those of a
-    smaller one. The twin's other patients become its test patients. Test patients stay so.
+    smaller one. The twin's other patients become its test patients, unless they share a near
+    copy with a patient outside the test set. Test patients stay so.
 
     Args:
         validation: fraction of the drawn patients for validation
@@ -50,13 +52,28 @@ def limit_labelled_patients(
             shard,
             train=tuple(one for one in samples if one.patient in trained),
             validation=tuple(one for one in samples if one.patient in held_out),
-            own_test=shard.own_test + unlabelled[twin],
         )
-    common = sum(unlabelled.values(), ())
+    seen = _find_seen_patients(limited.values(), catalogue)
+    common = tuple(one for own in unlabelled.values() for one in own if one.patient not in seen)
     for twin, shard in limited.items():
+        own = tuple(one for one in unlabelled.get(twin, ()) if one.patient not in seen)
         # Twins with their own domains have no common test set.
-        added = unlabelled.get(twin, ()) if catalogue.classes_by_twin else common
-        limited[twin] = replace(shard, test=shard.test + added)
+        added = own if catalogue.classes_by_twin else common
+        limited[twin] = replace(shard, test=shard.test + added, own_test=shard.own_test + own)
     if not catalogue.classes_by_twin:
         check_shards(limited, catalogue, is_fold=False)
     return limited
+
+
+def _find_seen_patients(shards: Iterable[Shard], catalogue: Catalogue) -> set[str]:
+    """Return the patients who are linked by near copies to a training or validation patient.
+
+    Such copies count as different patients if the data put them into different parts.
+    """
+    if not catalogue.fold_groups:
+        return set()
+    patients = [sample.patient for sample in catalogue.samples]
+    merged = merge_linked_patient_keys(patients, catalogue.fold_groups)
+    groups = dict(zip(patients, merged, strict=True))
+    seen = {groups[one.patient] for shard in shards for one in shard.train + shard.validation}
+    return {patient for patient, group in groups.items() if group in seen}
