@@ -29,6 +29,7 @@ class RemovedKey:
 
 
 REMOVED_KEYS = {
+    "dataset_range": RemovedKey(("images",), (None,)),
     "folders": RemovedKey(("images",), (None, "class")),
     "group_pattern": RemovedKey(("images", "coco_boxes", "volumes"), (None,)),
     "site_by": RemovedKey(("volumes",), ("institute",)),
