@@ -52,6 +52,7 @@ from p2pftl.hospital.received import (
 )
 from p2pftl.hospital.site_split import split_patients
 from p2pftl.scenario.federation import Federation, check_colour_is_declared, drop_unused_settings
+from p2pftl.scenario.load import list_setting_findings
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.removed_keys import drop_removed_keys
@@ -177,6 +178,7 @@ def build_site_federation(
         catalogue=catalogue or Catalogue((), classes, synthetic=False, unit="HU"),
         acquired_shards=shards or {},
         acquired_by={name: scenario.build_scanner(name) for name in topology.names},
+        setting_findings=list_setting_findings(scenario),
     )
     return federation.check_operating_point().fit_task_to_data()
 

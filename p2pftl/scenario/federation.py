@@ -12,6 +12,7 @@ from typing import Self
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.events.facts import SourceTaskInfo
+from p2pftl.core.findings import Finding
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.core.utils.resources import Gpu
 from p2pftl.core.utils.rng import derive_seed
@@ -38,6 +39,7 @@ from p2pftl.learning.transfer import Transfer
 from p2pftl.policies.attacks.script import check_backdoor_target
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import check_devices
+from p2pftl.scenario.load import list_setting_findings
 from p2pftl.scenario.pretraining import measure_backbone_bytes, pin_pretrained_model
 from p2pftl.scenario.process_packing import (
     ProcessAssignment,
@@ -80,6 +82,7 @@ class Federation:
         tested_site: the site that cross-validation holds out as the common test set, or ""
         source_facts: results of the source task, empty if the scenario has no source task
         rescan_notes: which stored images are rescanned, and which scan settings have no effect
+        setting_findings: findings about the settings as written, including the unused ones
     """
 
     scenario: Scenario
@@ -91,6 +94,7 @@ class Federation:
     tested_site: str = ""
     source_facts: SourceTaskInfo = field(default_factory=SourceTaskInfo)
     rescan_notes: tuple[str, ...] = ()
+    setting_findings: Sequence[Finding] = ()
 
     def check_operating_point(self) -> Self:
         """Validate the positive class and threshold settings in `evaluate`, and return self.
@@ -548,6 +552,7 @@ def build_federation(scenario: Scenario) -> Federation:
         TopologyError: the topology cannot be built
         DataError: the data cannot be used
     """
+    setting_findings = list_setting_findings(scenario)
     scenario = drop_unused_settings(pin_pretrained_model(scenario))
     data = scenario.data
     cloud = scenario.cloud
@@ -610,6 +615,7 @@ def build_federation(scenario: Scenario) -> Federation:
         left_out_shards=left_out_shards,
         tested_site=tested_site,
         rescan_notes=tuple(rescan_notes),
+        setting_findings=setting_findings,
     )
     return federation.check_operating_point().fit_task_to_data()
 

@@ -115,6 +115,8 @@ def _list_keys_that_need_exchange(scenario: Scenario) -> Iterator[str]:
     yield from _EXCHANGE_KEYS
     if scenario.algorithm and scenario.algorithm.sends:
         yield "algorithm"
+    if scenario.releases_private_statistics:  # the head gets no noise, unlike one from DP-SGD
+        yield from ("privacy.epsilon", "privacy.noise")
     if scenario.transfer.only_limits_sharing:
         yield "transfer"
     if not any(one.attack.poisons_data for one in scenario.attacks):

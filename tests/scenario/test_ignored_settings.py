@@ -12,13 +12,14 @@ import pytest
 from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.policies.pace import Synchronous
+from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.ignored_settings import list_ignored_settings
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import METHODS
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.sections import CloudSection
 from p2pftl.topology.links import Link
-from tests.support.runs import run_locally
+from tests.support.runs import run_locally, write_scenario
 from tests.support.setting_effects import is_noted, list_keys, record_run
 from tests.support.textbook import write_textbook_scenario
 
@@ -96,6 +97,33 @@ def test_distillation_setting_with_central_server_is_reported_as_ignored(tmp_pat
     file = write_textbook_scenario(tmp_path, knowledge="distil")
     result = run_locally(file, "--no-report", out=tmp_path / "run")
     assert "note E843 knowledge has no effect" in result.out + result.err
+
+
+@pytest.mark.parametrize(
+    ("method", "ignored"),
+    [
+        ("gossip_lda", set()),
+        ("local", {"privacy.epsilon"}),
+        ("pooled", {"privacy.epsilon", "incidents"}),
+    ],
+)
+def test_settings_that_the_plan_drops_are_reported_as_ignored(
+    tmp_path: Path, method: str, ignored: set[str]
+) -> None:
+    keys = {
+        "rounds": 1,
+        "method": method,
+        "topology": {"use": "ring", "twins": 3},
+        "data": {"use": "synthetic_ct", "patients": 30, "slices": 1},
+        "knowledge": "lda",
+        "exchange": "records",
+        "transfer": "head",
+        "privacy": {"epsilon": 3},
+        "incidents": [{"kind": "outage", "twin": "ct-01", "at": 0, "until": 1}],
+    }
+    federation = build_federation(load_scenario(write_scenario(tmp_path, keys)))
+    notes = [finding.text for finding in federation.setting_findings]
+    assert {key for key in ("privacy.epsilon", "incidents") if is_noted(key, notes)} == ignored
 
 
 @pytest.mark.slow
