@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 
 from p2pftl.experiments.comparison.output.charts import INTERVAL_BAND, VariantCurves
@@ -30,10 +31,12 @@ METHODS = {
 COUNTRY_METHODS = {
     "local": "local",
     "gossip": "gossip",
-    "private": "gossip, private, ε=3",
     "fedavg": "FedAvg",
     "clustered": "clustered FL",
     "pooled": "pooled",
+    "private": "gossip, private, ε=3",
+    "private-fedavg": "FedAvg, private, ε=3",
+    "private-clustered": "clustered FL, private, ε=3",
 }
 SIZES = (10, 20, 50)
 CONFOUNDED = {
@@ -74,17 +77,17 @@ def tabulate_countries(results: Results) -> Table:
     return Table(["method", "members", "difference", "unseen site", "difference"], rows)
 
 
-def tabulate_small_sites(results: Results) -> Table:
-    """Tabulate each method's mean gain by the size of the site, and its worst gains."""
+def tabulate_small_sites(results: Results, names: Iterable[str]) -> Table:
+    """Tabulate the methods' mean gains by the size of the site, and their worst gains."""
     by_size = [results[f"{size} patients"] for size in SIZES]
     alone = [f"{100 * methods['local']['auroc']:.1f}" for methods in by_size]
     rows: list[list[str | None]] = [["AUROC of local", *alone, None]]
-    for name, title in COUNTRY_METHODS.items():
+    for name in names:
         if name != "local":
             gains = [to_percent(methods[name]["gain"]) for methods in by_size]
             worst = min(gain for methods in by_size for gain in methods[name]["trials"])
             cells = [f"{mean:+z.1f} ({low:+z.1f} to {high:+z.1f})" for mean, low, high in gains]
-            rows.append([title, *cells, f"{100 * worst:+z.1f}"])
+            rows.append([COUNTRY_METHODS[name], *cells, f"{100 * worst:+z.1f}"])
     return Table(["method", *(f"{size} patients" for size in SIZES), ">worst trial"], rows)
 
 
@@ -124,7 +127,8 @@ def build_tables(results: Results) -> dict[str, Table]:
     headings = "data", ">apparent AUROC", ">site alone", ">site share", "warning"
     return tables | {
         "countries": tabulate_countries(results),
-        "small": tabulate_small_sites(results),
+        "small": tabulate_small_sites(results, COUNTRY_METHODS),
+        "readme": tabulate_small_sites(results, ("gossip", "fedavg", "private")),
         "tuning": tabulate_tuning(results),
         "confounded": Table(headings, rows),
     }

@@ -36,6 +36,8 @@ GRIDS = {
     LOCAL: Grid("knowledge.shrink", SHRINKAGES, 0.9),
     "fedavg": Grid("training.lr", LEARNING_RATES, 0.1),
     "clustered": Grid("cloud.after", FIRST_SPLITS, 20),
+    "private-fedavg": Grid("training.lr", LEARNING_RATES, 0.1),
+    "private-clustered": Grid("cloud.after", (1, 2, 6, 10), 6),  # 10 means never
 }
 
 Methods = Mapping[str, CrossValidation]
@@ -76,8 +78,9 @@ def tune_methods(file: Path, out: Path, folds: int) -> tuple[Methods, dict[str, 
     }
     searches = {}
     for name, grid in GRIDS.items():
-        if name == "clustered":  # the same as FedAvg until it splits, so it gets the same rate
-            methods[name] = replace(methods[name], settings=methods["fedavg"].settings)
+        if name.endswith("clustered"):  # the same as FedAvg until it splits, so it gets its rate
+            fedavg = methods[name.replace("clustered", "fedavg")]
+            methods[name] = replace(methods[name], settings=fedavg.settings)
         searches[name] = summarize_search(methods[name].tune(grid))
         methods[name] = methods[name].with_setting(grid.key, searches[name]["best"])
     methods[PRIVATE_LOCAL] = replace(methods[PRIVATE_LOCAL], settings=methods[LOCAL].settings)
@@ -99,7 +102,7 @@ def _compare_with_local(methods: Methods) -> Variants:
     estimates = {
         name: estimate_repetitions(one.run(1), SITE_AUROC) for name, one in methods.items()
     }
-    private = {name: estimates.pop(name) for name in (PRIVATE_LOCAL, PRIVATE)}
+    private = {name: estimates.pop(name) for name in methods if name.startswith(PRIVATE)}
     compared = compare_estimates(estimates, LOCAL) | compare_estimates(private, PRIVATE_LOCAL)
     return {name: {SITE_AUROC: entry} for name, entry in compared.items()}
 

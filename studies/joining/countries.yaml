@@ -36,3 +36,16 @@ variants:
     privacy: {epsilon: 3, public: ../countries.safetensors}
     secure_aggregation: {k: 3}
   private-local: {data: *alone, method: local, knowledge: {use: lda}}
+  # DP-SGD spreads the budget over a fixed number of rounds, and refuses a balanced loss.
+  private-fedavg: &noisy
+    data: *alone
+    method: fedavg
+    knowledge: null
+    privacy: {epsilon: 3}
+    rounds: 10
+    training: {batch: 64}
+    evaluate: {every: 10}
+  private-clustered:
+    <<: *noisy
+    method: clustered
+    cloud: {use: clustered, gamma: 0}

@@ -263,7 +263,7 @@ def test_grid_grows_until_best_value_has_no_untried_neighbour(
         ("scanner-twins", 8),
         ("two-stage", 5),
         ("universal", 2),
-        ("joining", 3),
+        ("joining", 5),
         ("faults", 1),
         ("defences", 3),
         ("radiographs", 4),
