@@ -206,6 +206,16 @@ def test_readme_examples_run_unchanged_and_learn(docs_folder: Path) -> None:
     assert auroc > 0.8
 
 
+@pytest.mark.slow
+def test_readme_own_project_runs_unchanged_and_learns(docs_folder: Path) -> None:
+    (code,) = (
+        one.text for one in blocks("README.md") if one.language == "python" and not one.about
+    )
+    names: dict[str, Any] = {}
+    exec(compile(code, "README.md", "exec"), names)
+    assert names["run"].headline.value > 0.95
+
+
 def test_all_documented_commands_are_covered_by_tests() -> None:
     for page, test in RUN_ELSEWHERE.items():
         assert Path(page).name in text_of(test), page
