@@ -123,7 +123,8 @@ def _export_program(network: nn.Module, example: Inputs) -> torch.export.Exporte
 def _convert_to_torch(network: nn.Module, example: Inputs, model: TrainedModel) -> Conversion:
     program = _export_program(network, example)
     if any(isinstance(part, GroupedNetwork) and part.unread for part in network.modules()):
-        # Without its in-place operations, the program drops the layers that nothing reads.
+        # Without its in-place operations, the program does not compute the layers that nothing
+        # reads. The file still holds their weights.
         program = program.run_decompositions({})
     content = io.BytesIO()
     torch.export.save(program, content, extra_files={f"{CARD_KEY}.json": json.dumps(model.card)})

@@ -70,7 +70,7 @@ def test_saved_model_predictions_reproduce_test_loss_of_run(
 
 
 @pytest.mark.slow
-def test_unread_stage_is_not_sent_or_exported_but_kept_for_a_later_run(
+def test_unread_stage_is_not_sent_or_computed_by_an_export_but_kept_for_a_later_run(
     pictures: Path, tmp_path: Path
 ) -> None:
     data = describe_pictures(pictures)
