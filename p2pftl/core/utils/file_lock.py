@@ -44,7 +44,7 @@ def lock_file(
         UsageError: E513 if the lock is required and the file system has none
     """
     operation = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
+    descriptor = _open_lock_file(path)
     try:
         try:
             fcntl.flock(descriptor, operation if wait else operation | fcntl.LOCK_NB)
@@ -59,6 +59,18 @@ def lock_file(
         with suppress(OSError):  # closing alone would leave the lock with a forked process
             fcntl.flock(descriptor, fcntl.LOCK_UN)
         os.close(descriptor)
+
+
+def _open_lock_file(path: Path) -> int:
+    """Open the file. If root creates it, it goes to the folder's owner, who must lock it too."""
+    flags = os.O_RDWR | os.O_CREAT
+    try:
+        descriptor = os.open(path, flags | os.O_EXCL, 0o666)
+    except FileExistsError:  # this may be a link, whose target must keep its owner
+        return os.open(path, flags, 0o666)
+    with suppress(OSError):  # only root may give a file away
+        os.fchown(descriptor, path.parent.stat().st_uid, -1)
+    return descriptor
 
 
 def _make_error(folder: Path) -> UsageError:

@@ -401,6 +401,5 @@ def _translate_errors(ledger: Path, copy: Path) -> Iterator[None]:
         # half-processed input.
         problem = f"the privacy ledger or its copy {copy} cannot be written"
         fix = "free some space, check the permissions, and run the same command again"
-        raise CheckpointError(
-            codes.OUTPUT_NOT_WRITABLE, problem, where=str(ledger), fix=fix
-        ) from None
+        where = str(getattr(error, "filename", None) or ledger)  # it may be a lock file
+        raise CheckpointError(codes.OUTPUT_NOT_WRITABLE, problem, where=where, fix=fix) from None

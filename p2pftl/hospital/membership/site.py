@@ -337,7 +337,7 @@ class Site(SiteFiles):
                 where = str(self.keys_folder)
                 raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix=fix) from None
             except OSError as error:
-                raise _refuse_unwritable(self.keys_folder, error) from None
+                raise _refuse_unwritable(file, error) from None
             yield
 
     def _list_renewals(self) -> list[int]:
@@ -443,9 +443,9 @@ def open_site(folder: Path) -> Site:
     return Site(folder.absolute(), _parse_config(read_document(folder / SITE_FILE), folder))
 
 
-def _refuse_unwritable(folder: Path, error: OSError) -> UsageError:
+def _refuse_unwritable(path: Path, error: OSError) -> UsageError:
     problem = f"the site folder cannot be written: {os.strerror(error.errno or 0).lower()}"
-    return UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=str(folder))
+    return UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=str(path))
 
 
 def _parse_config(document: Document, folder: Path) -> SiteConfig:

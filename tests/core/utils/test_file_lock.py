@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.experiments.comparison.compare import COMPARISON_FILE
 from p2pftl.experiments.runner.run_folder import RunFolder
+from p2pftl.hospital.ledger.ledger_file import LOCK_FILE
 from p2pftl.simulation.cpu_slots import CpuSlots
 from tests.support.cli.app import app
 from tests.support.hospital.ledgers import make_cohort, make_site, release
@@ -67,6 +68,30 @@ def test_lock_is_released_although_a_copy_of_its_descriptor_stays_open(tmp_path:
         copy = os.dup(descriptor)  # as in a forked worker of a DataLoader
     with lock_file(tmp_path / "lock", wait=False):
         os.close(copy)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to another user")
+def test_root_gives_only_a_new_lock_file_to_the_owner_of_its_folder(tmp_path: Path) -> None:
+    os.chown(tmp_path, 65534, -1)
+    (tmp_path / "link").symlink_to(tmp_path / "target")
+    with lock_file(tmp_path / "new"), lock_file(tmp_path / "link"):
+        assert (tmp_path / "new").stat().st_uid == 65534
+        assert (tmp_path / "target").stat().st_uid == 0
+
+
+def test_site_names_the_lock_file_that_it_cannot_open(tmp_path: Path) -> None:
+    site = make_site(tmp_path / "site")
+    of_keys = site.keys_folder / ".lock"
+    of_ledger = site.secret_file.with_name(LOCK_FILE)
+    for file in (of_keys, of_ledger):
+        file.unlink(missing_ok=True)
+        file.mkdir()  # not even root can open a folder for writing
+    with pytest.raises(P2pftlError, match="E510") as caught:
+        site.renew_keys()
+    assert caught.value.where == str(of_keys)
+    with pytest.raises(P2pftlError, match="E510") as caught:
+        release(site, "one", make_cohort(range(6)), epsilon=1)
+    assert caught.value.where == str(of_ledger)
 
 
 @pytest.mark.usefixtures("nfs")
