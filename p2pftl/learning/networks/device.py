@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import re
 import warnings
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 
 import torch
@@ -36,8 +36,13 @@ def find_gpu_problem() -> GpuProblem | None:
         try:
             torch.ones(2, device="cuda").sum().item()
         except Exception as error:  # the type depends on the cause, and on torch's version
-            return _explain_failure(error)
-    return None
+            problem = _explain_failure(error)
+        else:
+            return None
+        if torch.cuda.device_count() > 1:  # only the first card was tried
+            fix = f"{problem.fix}, or choose another card with CUDA_VISIBLE_DEVICES"
+            return replace(problem, fix=fix)
+    return problem
 
 
 def resolve_device_name(choice: DeviceChoice) -> Device:

@@ -211,6 +211,14 @@ def test_gpu_that_runs_no_kernel_gives_cpu_for_auto_and_error_for_cuda(
             choose_device("cuda")
 
 
+@pytest.mark.parametrize("cards", [1, 2])
+def test_full_gpu_gives_advice_to_choose_another_card_only_if_there_is_one(cards: int) -> None:
+    with use_stand_in_gpu("CUDA error: out of memory"), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(torch.version, "cuda", "13.0")
+        patch.setattr(torch.cuda, "device_count", lambda: cards)
+        assert ("CUDA_VISIBLE_DEVICES" in explain_cpu_fallback("auto")) == (cards > 1)
+
+
 @pytest.mark.slow
 def test_run_and_predict_with_unusable_gpu_say_why_they_use_the_cpu(
     folder: Path, monkeypatch: pytest.MonkeyPatch
