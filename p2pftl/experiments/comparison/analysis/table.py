@@ -44,6 +44,8 @@ from p2pftl.reporting.results.evaluation.headline import (
 )
 from p2pftl.scenario.load import list_setting_findings
 
+OTHER_PATIENTS = "other test patients"
+
 
 @dataclass(frozen=True)
 class VariantRow:
@@ -54,6 +56,8 @@ class VariantRow:
         difference: paired difference from the baseline; None for the baseline itself
         p_value: p value of the difference after Holm's correction over the rows
         may_leak: whether this is a test score, and patients may be on both sides of the split
+        has_other_patients: whether this is a test score, and `data.labelled_patients` gives the
+            variant other test patients than the baseline
     """
 
     variant: str
@@ -62,6 +66,7 @@ class VariantRow:
     difference: SeedEstimate | None = None
     p_value: float | None = None
     may_leak: bool = False
+    has_other_patients: bool = False
 
     @property
     def caveats(self) -> list[str]:
@@ -104,6 +109,8 @@ class VariantRow:
             return None
         if self.may_leak:
             return PairedTestResult("undecided", MAY_LEAK)
+        if self.has_other_patients:
+            return PairedTestResult("undecided", OTHER_PATIENTS)
         is_higher = self.metric.higher_is_better
         return decide_verdict(self.difference, self.p_value, higher_is_better=is_higher)
 
@@ -262,6 +269,12 @@ class ComparisonResults:
                 " sites as on the common test set, so report both"
             )
             yield Finding(codes.VERDICTS_DIFFER, Level.WARNING, text)
+        if row.has_other_patients:
+            text = (
+                f"no verdict: data.labelled_patients gives {self.baseline} other test patients, so"
+                " a difference from it is not a gain; see each site's gain over training alone"
+            )
+            yield Finding(codes.TEST_SITES, Level.NOTE, self.replace_patient_noun(text))
         if found := [run.confounding for run in self.list_runs(row.variant) if run.confounding]:
             found.sort(key=lambda one: one.site_share or 0.0)
             for warning in found[len(found) // 2].list_warnings():
@@ -281,17 +294,23 @@ class ComparisonResults:
     def build_rows(self, metric: str, part: str | None = None) -> list[VariantRow]:
         """Return each variant's table row for a metric, optionally for one structure or site."""
         rows = []
+        limits = {row.name: row.scenario.data.labelled_patients for row in self.variants}
         for name in (row.name for row in self.finished_variants):
             alone = self._estimate(metric, name, part=part)
             pair = self._estimate(metric, name, self.baseline, part=part)
             difference = pair[0] - pair[1] if pair and name != self.baseline else None
             estimate = alone[0] if alone else None
             runs = (run for run in self.runs if run.variant in (name, self.baseline))
-            may_leak = metric not in COST_METRICS and any(
-                may_divide_patients(run.group) for run in runs
-            )
+            is_score = metric not in COST_METRICS
             rows.append(
-                VariantRow(name, self.metrics[metric], estimate, difference, may_leak=may_leak)
+                VariantRow(
+                    name,
+                    self.metrics[metric],
+                    estimate,
+                    difference,
+                    may_leak=is_score and any(may_divide_patients(run.group) for run in runs),
+                    has_other_patients=is_score and limits[name] != limits[self.baseline],
+                )
             )
         p_values = [row.difference.p_value if row.difference else None for row in rows]
         corrected = correct_p_values(p_values)

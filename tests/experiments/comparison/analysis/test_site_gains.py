@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from p2pftl.core import codes
 from p2pftl.core.metrics import Metric
 from p2pftl.experiments.comparison.analysis.run_results import TwinSelection
 from p2pftl.experiments.comparison.analysis.site_gains import list_site_gains
@@ -17,7 +18,7 @@ from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
 from p2pftl.experiments.comparison.output.figures import build_charts, list_comparison_figures
 from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
-from tests.support.experiments.sweep_results import swept
+from tests.support.experiments.sweep_results import course, swept
 from tests.support.policies.striped_sites import describe_scenario, write_sites
 from tests.support.runs import write_scenario
 
@@ -74,6 +75,20 @@ def test_gain_chart_has_one_line_per_site_and_value_of_other_axes(tmp_path: Path
     ]
 
 
+def test_only_variants_with_the_limits_of_the_baseline_get_a_verdict(tmp_path: Path) -> None:
+    rows, _ = swept(tmp_path, [LIMITS, "transfer=full,head"])
+    runs = [
+        course(row, seed, 0.5 + number * (0.1 + seed / 1000))
+        for number, row in enumerate(rows)
+        for seed in (1, 2, 3)
+    ]
+    results = ComparisonResults(rows, runs, rows[0].name)
+    claims = [row.verdict.claim for row in results.tables["accuracy"][1:]]
+    assert claims == ["better", "undecided", "undecided"]
+    (note,) = (found for found in results.findings if found.code == codes.TEST_SITES)
+    assert [row.name in note.text for row in rows[1:]] == [False, True, True]
+
+
 def test_sweep_without_limited_site_has_no_gain_chart(tmp_path: Path) -> None:
     assert build_charts(make_results(tmp_path, "rounds=1,2"), "accuracy").gains is None
 
@@ -88,6 +103,7 @@ def test_grid_reports_gain_of_limited_site_from_its_runs(tmp_path: Path, method:
     axes = ["data.labelled_patients.east=6,12"]
     options = ComparisonOptions(file, seeds="1", out=out, axes=axes, in_process=True)
     lines = run_comparison(options, ComparisonProgress).lines
+    assert any(line.startswith(f"note {codes.TEST_SITES}") for line in lines)
     assert sum(line.split()[:1] == ["east"] for line in lines) == 2
     rows = list_comparison_figures(out)["gain_by_patients"].to_table().rows
     for row, patients in zip(rows[:2], (6, 12), strict=True):
@@ -97,5 +113,7 @@ def test_grid_reports_gain_of_limited_site_from_its_runs(tmp_path: Path, method:
         gain = pytest.approx(east["used"][0] - east["own"][0], abs=1e-5)
         assert tuple(row[:3]) == ("east", patients, gain)
         assert ("local_baseline" in summary) == (method == "fedavg")
-    assert "Would joining help?" in (out / "compare.html").read_text("utf-8")
+    page = (out / "compare.html").read_text("utf-8")
+    assert "Would joining help?" in page
+    assert "no verdict for east-12" in " ".join(page.split())
     assert "over training alone" in (out / "summary.md").read_text("utf-8")
