@@ -25,7 +25,8 @@ from p2pftl.learning.lda.class_statistics import REGRESSION
 from p2pftl.learning.lda.ridge import LinearHead, Penalty
 from p2pftl.learning.lda.site_rows import Labels, SiteRows
 
-TRIALS = {"10": 36, "20": 9, "50": 9, "all": 9}  # by the number of patients, over all sites
+# Trials over all sites, by the number of patients
+TRIALS = {"10": 36, "20": 9, "50": 9, "all": 9, "4": 18}
 FURTHER_TRIALS = {"10": 12}
 MOST_PATIENTS = 0.7  # the share of a site's patients that may train
 SKEWED_TRIALS = 12
@@ -117,8 +118,17 @@ def score_head(head: LinearHead | None, temperature: float, test: SiteRows) -> f
     return float(100 * np.mean(aurocs))
 
 
-def run_trial(trial: Trial) -> tuple[float, float]:
-    """Return the site head's gain over training alone, and its CPU seconds."""
+def measure_balanced_accuracy(head: LinearHead | None, test: SiteRows) -> float:
+    """Return the mean recall of the classes in percent, or NaN for a regression."""
+    if test.values is not None:
+        return np.nan
+    predicted = test.apply_head(head).argmax(1)
+    recalls = [np.mean(predicted[test.labels == k] == k) for k in range(test.classes)]
+    return float(100 * np.mean(recalls))
+
+
+def run_trial(trial: Trial) -> tuple[float, float, float]:
+    """Return the site head's gain over training alone, its balanced accuracy and CPU seconds."""
     own = trial.own
     everyone = own.mask_usable_rows()
     local = LocalData(own, own.select_rows(~everyone), everyone, make_record(own))
@@ -130,7 +140,7 @@ def run_trial(trial: Trial) -> tuple[float, float]:
     seconds = time.process_time() - start
     joined = score_head(site.head or shared, site.temperature or 1.0, trial.test)
     alone = score_head(local.record.make_ridge(Penalty()).fit_head(), 1.0, trial.test)
-    return joined - alone, seconds
+    return joined - alone, measure_balanced_accuracy(site.head or shared, trial.test), seconds
 
 
 def list_cases(data: Mapping[str, Any]) -> dict[str, Iterator[tuple[str, Trial]]]:
@@ -164,7 +174,7 @@ def list_cases(data: Mapping[str, Any]) -> dict[str, Iterator[tuple[str, Trial]]
             replace(nodules, labels=labels), scanners, TRIALS
         ),
         "three classes, random sites": list_small_sites(
-            radiographs, radiographs.patients % 4, FURTHER_TRIALS
+            radiographs, radiographs.patients % 4, FURTHER_TRIALS | {"4": 12}
         ),
         "four labels": list_labels_of_small_sites(nodules, scanners, findings),
         "diameter": list_small_sites(diameters, vendors, FURTHER_TRIALS),

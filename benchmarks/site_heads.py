@@ -3,6 +3,7 @@
 python -m benchmarks.site_heads --base REVISION_OR_FOLDER [--features FILE.npz]
 
 The data are read from $P2PFTL_DATA. Gains are over training alone, in points of AUROC or R^2.
+Balanced accuracies are those of the heads themselves, in percent.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import yaml
 from benchmarks.guard import ROOT, install_checkout
 
 SIZES = {"lidc_nodules": 64, "breast_us": 112, "covid_xray": 112}
+Results = dict[str, list[list[float]]]
 
 
 def write_features(file: Path, folder: Path) -> None:
@@ -60,8 +62,8 @@ def write_features(file: Path, folder: Path) -> None:
     np.savez(file, **arrays)
 
 
-def run_trials(features: Path, packages: Path) -> dict[str, list[list[float]]]:
-    """Return the gain and the CPU seconds of each trial, with the p2pftl in `packages`."""
+def run_trials(features: Path, packages: Path) -> Results:
+    """Return each trial's gain, balanced accuracy and CPU seconds, for the p2pftl in `packages`."""
     command = [sys.executable, "-P", str(ROOT / "benchmarks/site_head_trials.py"), str(features)]
     environment = os.environ | {"PYTHONPATH": str(packages), "OMP_NUM_THREADS": "1"}
     results = defaultdict(list)
@@ -69,6 +71,27 @@ def run_trials(features: Path, packages: Path) -> dict[str, list[list[float]]]:
         case, *figures = json.loads(line)
         results[case].append(figures)
     return results
+
+
+def print_tables(this: Results, base: Results) -> None:
+    """Print the gains of all cases, and then the balanced accuracies of the classifiers."""
+    print("| case | trials | gain | gain of the base | worst trial | of the base | CPU ratio |")
+    print("|---|---:|---:|---:|---:|---:|---:|")
+    for case in this:
+        gains, _, seconds = np.transpose(this[case])
+        base_gains, _, base_seconds = np.transpose(base[case])
+        points = gains.mean(), base_gains.mean(), gains.min(), base_gains.min()
+        cells = " | ".join(f"{value:+.1f}" for value in points)
+        print(f"| {case} | {len(gains)} | {cells} | {seconds.sum() / base_seconds.sum():.2f} |")
+    print("\n| case | balanced accuracy | of the base | worst difference | best difference |")
+    print("|---|---:|---:|---:|---:|")
+    for case in this:
+        _, accuracies, _ = np.transpose(this[case])
+        _, base_accuracies, _ = np.transpose(base[case])
+        differences = accuracies - base_accuracies
+        if np.isfinite(differences).all():
+            means = f"{accuracies.mean():.1f} | {base_accuracies.mean():.1f}"
+            print(f"| {case} | {means} | {differences.min():+.1f} | {differences.max():+.1f} |")
 
 
 def main() -> None:
@@ -83,14 +106,7 @@ def main() -> None:
         sources = [str(ROOT), given.base]
         packages = [install_checkout(one, Path(mkdtemp(dir=name)))[1] for one in sources]
         this, base = pool.map(partial(run_trials, features), packages)
-    print("| case | trials | gain | gain of the base | worst trial | of the base | CPU ratio |")
-    print("|---|---:|---:|---:|---:|---:|---:|")
-    for case in this:
-        gains, seconds = np.transpose(this[case])
-        base_gains, base_seconds = np.transpose(base[case])
-        points = gains.mean(), base_gains.mean(), gains.min(), base_gains.min()
-        cells = " | ".join(f"{value:+.1f}" for value in points)
-        print(f"| {case} | {len(gains)} | {cells} | {seconds.sum() / base_seconds.sum():.2f} |")
+    print_tables(this, base)
 
 
 if __name__ == "__main__":
