@@ -27,6 +27,7 @@ from p2pftl.topology.topologies import Complete, ErdosRenyi, Exponential, Line, 
 from p2pftl.twin import io
 from p2pftl.twin.security.keys import KeyRing, KeyStore
 from p2pftl.twin.twin import Twin
+from tests.support.cases import keep_fast
 from tests.support.policies.lda_sites import (
     CLASSES,
     POLICY,
@@ -38,7 +39,6 @@ from tests.support.policies.lda_sites import (
     get_last,
     make_sites,
 )
-from tests.support.runs import keep_fast
 from tests.support.simulation.restarts import simulate_with_restarts
 from tests.support.toys import Outcome, Toy, simulate
 

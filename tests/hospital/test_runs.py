@@ -16,6 +16,7 @@ import yaml
 from p2pftl.core import codes, events
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.reporting.results.event_log import read_events
+from tests.support.cases import keep_fast
 from tests.support.data.ct_volume import make_volume, write_nifti
 from tests.support.data.mask_pictures import make_picture, save
 from tests.support.hospital.copies import read_split
@@ -31,7 +32,6 @@ from tests.support.hospital.nodes import (
     write_pictures,
 )
 from tests.support.hospital.site_runs import init_one_site, run_one_site
-from tests.support.runs import keep_fast
 from tests.support.waiting import PATIENCE
 
 KINDS: dict[str, dict[str, Any]] = {

@@ -23,10 +23,10 @@ from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult, count_frozen_groups
 from p2pftl.learning.transfer import Full, Head, Transfer
+from tests.support.cases import keep_fast
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import build_classifier, fit_model, score_model
 from tests.support.learning.unfreezing import GradualUnfreezing
-from tests.support.runs import keep_fast
 
 prepare_torch()
 COHORT = blobs(21)

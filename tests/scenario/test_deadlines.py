@@ -16,8 +16,9 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.settings import CloudSettings
+from tests.support.cases import keep_fast
 from tests.support.cli.app import app
-from tests.support.runs import keep_fast, run_locally
+from tests.support.runs import run_locally
 from tests.support.textbook import run_scenario, write_textbook_scenario
 
 STRAGGLER: dict[str, Any] = {

@@ -33,7 +33,7 @@ from p2pftl.simulation.worker import Worker
 from p2pftl.topology.incidents import Crash
 from p2pftl.twin.checkpoint import TwinState
 from p2pftl.twin.twin import Twin
-from tests.support.runs import keep_fast
+from tests.support.cases import keep_fast
 from tests.support.toys import Frozen, Heavy, list_aggregator_cases, simulate, toy
 
 

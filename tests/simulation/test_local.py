@@ -17,8 +17,8 @@ from p2pftl.simulation.event_queue import MessageInTransit
 from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.topology.graph import CLOUD
+from tests.support.cases import keep_fast
 from tests.support.policies.own_policies import SampleWeighted
-from tests.support.runs import keep_fast
 from tests.support.toys import Heavy, make_faulty_run, simulate, toy
 
 RUNS: dict[str, dict[str, Any]] = {

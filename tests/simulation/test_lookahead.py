@@ -20,7 +20,7 @@ from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.links import Link, LinkOverride
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.topologies import Clusters, Complete, Epidemic, OnePeerExponential, Ring, Star
-from tests.support.runs import keep_fast
+from tests.support.cases import keep_fast
 
 Said = dict[str, tuple[float, float]]
 

@@ -19,7 +19,7 @@ from p2pftl.simulation.worker import Worker
 from p2pftl.topology.uplink import Uplinks
 from p2pftl.twin.gossip import PlainExchange
 from p2pftl.twin.twin import Twin
-from tests.support.runs import keep_fast
+from tests.support.cases import keep_fast
 from tests.support.simulation.restarts import simulate_with_restarts
 from tests.support.toys import Toy, Validated, make_faulty_run, simulate, toy
 from tests.support.twin.scanner_runs import UPGRADED, make_scanner_run, ward

@@ -34,8 +34,8 @@ from p2pftl.topology.incidents import Crash, Leave, Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, Ring, Star
 from p2pftl.topology.topologies import Epidemic as EpidemicGraph
+from tests.support.cases import keep_fast
 from tests.support.history import check_history
-from tests.support.runs import keep_fast
 from tests.support.toys import Toy, conduct, make_faulty_run, simulate, toy
 
 PACES = pytest.mark.parametrize(

@@ -1,12 +1,17 @@
-"""Split large grids of test cases between `make test` and `make test-all`."""
+"""Split the cases of a test between `make test` and `make test-all`."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import product
 from typing import Any
 
 import pytest
+
+
+def keep_fast(cases: Iterable[Any], *fast: Any) -> list[Any]:
+    """Return the cases of a parametrised test; all that are not in `fast` are marked as slow."""
+    return [case if case in fast else pytest.param(case, marks=pytest.mark.slow) for case in cases]
 
 
 def cross(sweeps: int = 1, **axes: Mapping[str, Any]) -> pytest.MarkDecorator:

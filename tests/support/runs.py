@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,7 +18,6 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 import psutil
-import pytest
 import yaml
 from typer.testing import CliRunner
 
@@ -50,11 +49,6 @@ FAULTY_SCENARIO: dict[str, Any] = {
     ],
     "local_baseline": True,
 }
-
-
-def keep_fast(cases: Iterable[Any], *fast: Any) -> list[Any]:
-    """Return the cases of a parametrised test; all that are not in `fast` are marked as slow."""
-    return [case if case in fast else pytest.param(case, marks=pytest.mark.slow) for case in cases]
 
 
 def write_scenario(folder: Path, base: dict[str, Any] = FAULTY_SCENARIO, **changes: Any) -> Path:

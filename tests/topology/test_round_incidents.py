@@ -11,7 +11,8 @@ import pytest
 from p2pftl.core import events
 from p2pftl.core.errors import ScenarioError
 from p2pftl.scenario.load import load_scenario
-from tests.support.runs import CliResult, keep_fast
+from tests.support.cases import keep_fast
+from tests.support.runs import CliResult
 from tests.support.textbook import run_scenario, write_textbook_scenario
 
 ROUNDS_2_AND_3 = {"at": 2, "until": 4, "unit": "rounds"}

@@ -14,8 +14,9 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import METHODS
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.topologies import OnePeerExponential
+from tests.support.cases import keep_fast
 from tests.support.cli.app import app
-from tests.support.runs import keep_fast, run_locally
+from tests.support.runs import run_locally
 from tests.support.scenario.scenario_files import write
 from tests.support.textbook import (
     ROUNDS,

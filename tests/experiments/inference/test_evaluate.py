@@ -15,12 +15,12 @@ from typer.testing import CliRunner, Result
 
 import p2pftl
 from p2pftl.core.intervals import estimate_by_jackknife
+from tests.support.cases import keep_fast
 from tests.support.cli.app import app
 from tests.support.data.ct_volume import make_volume, write_nifti
 from tests.support.data.hospital import draw_slice, make_slice, save
 from tests.support.experiments.task_scenarios import describe_task
 from tests.support.experiments.trained_models import describe_pictures, list_test_files, train
-from tests.support.runs import keep_fast
 
 ALONE = {"use": "line", "twins": 1}
 

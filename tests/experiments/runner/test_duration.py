@@ -11,7 +11,8 @@ from p2pftl.core import events
 from p2pftl.core.errors import ScenarioError
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.scenario.load import load_scenario
-from tests.support.runs import keep_fast, run_locally
+from tests.support.cases import keep_fast
+from tests.support.runs import run_locally
 from tests.support.textbook import run_scenario, write_textbook_scenario
 from tests.support.toys import make_faulty_run, simulate
 

@@ -26,7 +26,8 @@ from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.incidents import Crash, Join, Leave, Outage
 from p2pftl.topology.links import Link
 from p2pftl.twin.settings import CloudSettings
-from tests.support.runs import FAULTY_SCENARIO, finished, keep_fast, run_locally, write_scenario
+from tests.support.cases import keep_fast
+from tests.support.runs import FAULTY_SCENARIO, finished, run_locally, write_scenario
 from tests.support.toys import Outcome, Toy, Validated, make_outcome, simulate, toy
 
 STOP = StopSection("accuracy", patience=4, min_delta=0.001)

@@ -19,17 +19,11 @@ from p2pftl.core import events as facts
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.reporting.results import event_log
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import keep_fast
 from tests.support.cli.app import app
 from tests.support.data import ct_file
 from tests.support.reporting.run_reports import remove_replay_script
-from tests.support.runs import (
-    FAULTY_SCENARIO,
-    CliResult,
-    finished,
-    keep_fast,
-    run_locally,
-    write_scenario,
-)
+from tests.support.runs import FAULTY_SCENARIO, CliResult, finished, run_locally, write_scenario
 
 KEYS = {
     "name",

@@ -24,7 +24,7 @@ from p2pftl.learning.networks.pretrained.blocks import has_channels_last, is_cha
 from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.transfer import Full, Head, LastBlocks
 from tests.support import hub
-from tests.support.runs import keep_fast
+from tests.support.cases import keep_fast
 
 IMAGES = torch.rand(3, 1, hub.SIDE, hub.SIDE, generator=torch.Generator().manual_seed(0))
 

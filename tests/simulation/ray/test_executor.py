@@ -48,8 +48,8 @@ from p2pftl.twin.secure_aggregation.masking import Roster, mask_values
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.settings import ProtocolSettings
 from tests.support.actors import killer, needs_forks
+from tests.support.cases import keep_fast
 from tests.support.dashboard import BROWSER, open_actor, open_actors_page, read_login, request_jobs
-from tests.support.runs import keep_fast
 from tests.support.toys import (
     Large,
     Leaky,

@@ -20,10 +20,10 @@ from p2pftl.policies.knowledge.mutual import Mutual
 from p2pftl.policies.partners import AllNeighbours, DisjointPairs, NoPartners
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.topologies import Complete
+from tests.support.cases import keep_fast
 from tests.support.experiments.distillation import MATE, MODEL, NAMES, START, Teach
 from tests.support.history import check_history
 from tests.support.learning.classifiers import build_student, fit_model
-from tests.support.runs import keep_fast
 from tests.support.toys import Toy, simulate, toy
 
 prepare_torch()

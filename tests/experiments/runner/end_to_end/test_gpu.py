@@ -27,6 +27,7 @@ from p2pftl.learning.tasks import network_objective
 from p2pftl.learning.tasks.interfaces import NetworkPolicy
 from p2pftl.scenario.participant_factory import ParticipantFactory
 from p2pftl.simulation.worker import convert_error
+from tests.support.cases import keep_fast
 from tests.support.cli.app import app
 from tests.support.experiments.task_cases import (
     ADAM,
@@ -39,7 +40,7 @@ from tests.support.experiments.task_cases import (
 )
 from tests.support.hub import save_timm_model
 from tests.support.learning.shapes import stripes
-from tests.support.runs import CliResult, keep_fast, run_locally, write_scenario
+from tests.support.runs import CliResult, run_locally, write_scenario
 from tests.support.stand_in_gpu import NO_DRIVER, OLD_CARD, OLD_DRIVER, use_gpu, use_stand_in_gpu
 
 NETWORK = """

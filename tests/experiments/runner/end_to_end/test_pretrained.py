@@ -22,8 +22,9 @@ from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.hospital.live_scenario import load_scenario_from_dict
 from p2pftl.learning.networks.model_file import encode_card, read_model_file
 from tests.support import hub
+from tests.support.cases import keep_fast
 from tests.support.hospital import nodes
-from tests.support.runs import CliResult, keep_fast, run_locally, write_scenario
+from tests.support.runs import CliResult, run_locally, write_scenario
 
 SLICES = {"use": "synthetic_slices", "patients": 10, "slices": 8, "size": 32}
 WINDOWS = {"use": "./tiny", "windows": ["lung", "soft_tissue", "bone"]}

@@ -17,10 +17,11 @@ from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.segmentation.policy import Segmentation
 from tests.support import hub
+from tests.support.cases import keep_fast
 from tests.support.data.imports import import_source
 from tests.support.data.mask_pictures import write_pictures
 from tests.support.experiments.task_cases import VOLUMES
-from tests.support.runs import CliResult, keep_fast, run_locally, write_scenario
+from tests.support.runs import CliResult, run_locally, write_scenario
 
 MODEL = "run/models/ct-01.safetensors"
 

@@ -9,9 +9,9 @@ from rich.console import Console
 from p2pftl.core.utils.progress import Progress, add_progress_source
 from p2pftl.reporting.report.terminal.console_log import PlainDisplay, QuietDisplay
 from p2pftl.reporting.report.terminal.live import LiveDisplay, choose_display
+from tests.support.cases import keep_fast
 from tests.support.reporting.staged import staged
 from tests.support.reporting.terminal import screen, terminal
-from tests.support.runs import keep_fast
 
 
 def fed(until=None, **options):
