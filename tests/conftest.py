@@ -81,7 +81,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.get_closest_marker("nightly"):
             item.add_marker(pytest.mark.slow)
-    _mark_later_cases(items, "slow")
     _mark_later_cases([item for item in items if item.get_closest_marker("slow")], "nightly")
     for item in items:
         if item.get_closest_marker("nightly") or item.get_closest_marker("live"):

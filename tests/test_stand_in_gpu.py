@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from tests.support.cases import slow
 from tests.support.stand_in_gpu import use_stand_in_gpu
 
 
@@ -30,9 +31,10 @@ def gpu() -> Iterator[None]:
         lambda gpu, cpu: gpu.index_select(0, cpu.long()),
         lambda gpu, cpu: nn.Linear(2, 2)(gpu),
         lambda gpu, cpu: nn.Linear(2, 2).to("cuda")(cpu),
-        pytest.param(
-            lambda gpu, cpu: torch.func.vmap(torch.func.grad(torch.sin))(gpu) + cpu,
-            marks=pytest.mark.slow,  # torch.func imports the compiler
+        slow(
+            lambda gpu, cpu: (
+                torch.func.vmap(torch.func.grad(torch.sin))(gpu) + cpu
+            ),  # torch.func imports the compiler
         ),
         lambda gpu, cpu: gpu.normal_(generator=torch.Generator()),
         lambda gpu, cpu: gpu.numpy(),

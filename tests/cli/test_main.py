@@ -18,6 +18,7 @@ from p2pftl import __version__
 from p2pftl.cli.errors import ErrorHandlingGroup
 from p2pftl.cli.main import app
 from p2pftl.core.errors import ScenarioError, UsageError
+from tests.support.cases import slow
 from tests.support.cli.output import plain
 
 GOOD = (
@@ -339,9 +340,10 @@ def test_cli_prints_no_traceback_on_broken_pipe() -> None:
     assert process.returncode == 1
 
 
-@pytest.mark.parametrize("arguments", ["--version", "validate nowhere.yaml", "--help", "nonsense"])
-@pytest.mark.parametrize("streams", [">&-", "2>&-", ">&- 2>&-", ">/dev/full"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "arguments", ["--version", slow("validate nowhere.yaml"), slow("--help"), slow("nonsense")]
+)
+@pytest.mark.parametrize("streams", [">&-", slow("2>&-"), slow(">&- 2>&-"), slow(">/dev/full")])
 @pytest.mark.nightly_after_first
 def test_cli_prints_no_traceback_when_output_stream_is_closed_or_full(
     arguments: str, streams: str

@@ -14,6 +14,7 @@ from p2pftl.core.score_histogram import (
     count_needed_test_patients,
     estimate_histogram_auroc,
 )
+from tests.support.cases import slow
 
 
 def estimate_many(
@@ -56,16 +57,15 @@ def test_histogram_without_noise_gives_auroc_of_binned_scores() -> None:
     ("auroc", "patients", "noise", "prevalence", "shift"),
     [
         (0.85, 144, 1.7, 0.5, 0),
-        (0.85, 144, 4.6, 0.5, 0),
-        (0.5, 144, 1.7, 0.5, 0),
-        (0.99, 144, 1.7, 0.5, 0),
-        (0.85, 400, 1.7, 0.1, 0),
-        (0.85, 2000, 1.7, 0.5, 0),
-        (0.85, 500, 1.7, 0.5, 2),
-        (0.85, 500, 1.7, 0.5, 10),  # all scores are in one bin
+        slow(0.85, 144, 4.6, 0.5, 0),
+        slow(0.5, 144, 1.7, 0.5, 0),
+        slow(0.99, 144, 1.7, 0.5, 0),
+        slow(0.85, 400, 1.7, 0.1, 0),
+        slow(0.85, 2000, 1.7, 0.5, 0),
+        slow(0.85, 500, 1.7, 0.5, 2),
+        slow(0.85, 500, 1.7, 0.5, 10),  # all scores are in one bin
     ],
 )
-@pytest.mark.slow_after_first
 def test_auroc_confidence_interval_from_noisy_histogram_covers_true_auroc(
     auroc: float, patients: int, noise: float, prevalence: float, shift: float
 ) -> None:

@@ -26,6 +26,7 @@ from p2pftl.data.split import (
     Quantity,
     majority_label,
 )
+from tests.support.cases import keep_fast
 from tests.support.data.wording import has_parts
 
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[3] / "shared" / "data"))
@@ -88,7 +89,7 @@ def catch_split_error(code: str, *arguments: object) -> DataError:
 # ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("split", SPLITS, ids=lambda split: type(split).__name__)
+@pytest.mark.parametrize("split", keep_fast(SPLITS, Iid()), ids=lambda split: type(split).__name__)
 @settings(max_examples=6, deadline=None)
 @given(
     seed=st.integers(0, 10**6),
@@ -97,7 +98,6 @@ def catch_split_error(code: str, *arguments: object) -> DataError:
     test=st.floats(0.1, 0.4),
     validation=st.floats(0, 0.4),
 )
-@pytest.mark.slow_after_first
 def test_split_assigns_every_image_once_without_patient_overlap(
     split: PatientSplit, seed: int, count: int, classes: int, test: float, validation: float
 ) -> None:

@@ -28,6 +28,7 @@ from tests.fault_simulator.scenario import (
     ONE_WAY_SEEDS,
 )
 from tests.fault_simulator.simulate import check_seed
+from tests.support.cases import slow
 
 FOUND = {
     337: "a twin that died in its last round continued in the past of the others",
@@ -70,8 +71,7 @@ def test_protocol_invariants_hold_in_each_family_under_random_faults(
     assert not [failure for seed in seeds[:count] if (failure := check_seed(seed))]
 
 
-@pytest.mark.parametrize("offset", [14, 29, 33, 37])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("offset", [14, slow(29), slow(33), slow(37)])
 def test_secure_aggregation_invariants_hold_under_faults(
     offset: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

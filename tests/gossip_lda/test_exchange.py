@@ -27,7 +27,7 @@ from p2pftl.topology.topologies import Complete, ErdosRenyi, Exponential, Line, 
 from p2pftl.twin import io
 from p2pftl.twin.security.keys import KeyRing, KeyStore
 from p2pftl.twin.twin import Twin
-from tests.support.cases import keep_fast
+from tests.support.cases import keep_fast, slow
 from tests.support.policies.lda_sites import (
     CLASSES,
     POLICY,
@@ -82,15 +82,13 @@ GRAPHS = {
 }
 
 
-@pytest.mark.parametrize("graph", GRAPHS)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("graph", keep_fast(GRAPHS, "ring"))
 def test_gossip_lda_matches_centralised_lda_after_one_round(graph: str, tmp_path: Path) -> None:
     run = make_sites(GRAPHS[graph], rounds=1)
     assert_pooled(simulate(run, tmp_path), draw_all(run))
 
 
-@pytest.mark.parametrize("graph", ["ring", "complete", "exponential"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("graph", ["ring", slow("complete"), slow("exponential")])
 def test_gossip_lda_delivers_statistics_once_per_pair_of_twins(
     graph: str, deliveries: list[str], tmp_path: Path
 ) -> None:
@@ -247,8 +245,7 @@ FORGERIES = {
 }
 
 
-@pytest.mark.parametrize("forgery", FORGERIES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("forgery", keep_fast(FORGERIES, "not finite"))
 def test_gossip_lda_excludes_implausible_statistics_at_all_twins(
     forgery: str, tmp_path: Path
 ) -> None:
@@ -258,9 +255,8 @@ def test_gossip_lda_excludes_implausible_statistics_at_all_twins(
     assert all(event.excluded.keys() == {"ct-02"} for event in get_last(outcome).values())
 
 
-@pytest.mark.parametrize("attackers", [(), ("ct-02",), ("ct-02", "ct-06")])
-@pytest.mark.parametrize("suspects", ["name", "drop"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("attackers", [(), slow(("ct-02",)), slow(("ct-02", "ct-06"))])
+@pytest.mark.parametrize("suspects", ["name", slow("drop")])
 def test_gossip_lda_flags_or_drops_twins_with_flipped_labels(
     suspects: Any, attackers: tuple[str, ...], tmp_path: Path
 ) -> None:

@@ -24,6 +24,7 @@ from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import keep_fast
 from tests.support.hospital.nodes import p2pftl as run_command
 from tests.support.policies.striped_sites import describe_scenario, run_sites, write_sites
 
@@ -38,8 +39,7 @@ MODES = {
 }
 
 
-@pytest.mark.parametrize("mode", MODES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("mode", keep_fast(MODES, "records"))
 def test_site_with_flipped_labels_ignores_its_peers_and_saves_its_own_head(
     tmp_path: Path, mode: str
 ) -> None:

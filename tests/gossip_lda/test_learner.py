@@ -29,6 +29,7 @@ from p2pftl.learning.networks.embedding_hook import EmbeddingHook
 from p2pftl.learning.tasks.model_info import check_embeddings
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head
+from tests.support.cases import keep_fast
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import build_classifier, uncached
 from tests.support.policies.lda_model import COHORTS, MODEL, START, number
@@ -157,8 +158,9 @@ def test_lda_rejects_network_with_relu_after_head() -> None:
         check_embeddings(MODEL, ModelSpec("squeezenet1_1"))
 
 
-@pytest.mark.parametrize("backbone", [name for name in BACKBONES if name != "squeezenet1_1"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "backbone", keep_fast([name for name in BACKBONES if name != "squeezenet1_1"], "compact")
+)
 def test_lda_head_outputs_discriminant_scores_on_supported_backbones(backbone: str) -> None:
     spec = ModelSpec(backbone)  # type: ignore[arg-type]
     model = build_model(spec, 3, 1)

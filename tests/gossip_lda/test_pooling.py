@@ -13,6 +13,7 @@ from p2pftl.core import events
 from p2pftl.gossip_lda.key_slices.choice import compare_pooling_rules
 from p2pftl.topology.incidents import Crash, Join
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
+from tests.support.cases import keep_fast, slow
 from tests.support.policies.lda_sites import (
     STUDY_POLICY,
     WIDTH,
@@ -48,9 +49,8 @@ SETTINGS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("is_sparse", [True, False])
-@pytest.mark.parametrize("setting", SETTINGS)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("is_sparse", [True, slow(False)])
+@pytest.mark.parametrize("setting", keep_fast(SETTINGS, "three_rounds"))
 def test_sites_choose_top_slice_pooling_over_mean_only_for_lesions_in_few_slices(
     tmp_path: Path, setting: str, is_sparse: bool
 ) -> None:

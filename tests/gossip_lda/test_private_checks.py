@@ -8,6 +8,7 @@ import pytest
 from p2pftl.gossip_lda.private.checks import explain_invalid_sum
 from p2pftl.gossip_lda.private.statistics import make_release, sum_clipped_statistics
 from p2pftl.learning.lda.projection import Floats
+from tests.support.cases import slow
 
 AXES = 32
 
@@ -20,10 +21,9 @@ def sum_patients(patients: int, offset: float = 0.0, *, swapped: bool = False) -
     return sum_clipped_statistics(units, (owners + swapped) % 2, owners, 2)
 
 
-@pytest.mark.parametrize("patients", [0, 3, 2000])
-@pytest.mark.parametrize("offset", [0.0, 1e6])
-@pytest.mark.parametrize("noise", [0.3, 20.0])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("patients", [0, slow(3), slow(2000)])
+@pytest.mark.parametrize("offset", [0.0, slow(1e6)])
+@pytest.mark.parametrize("noise", [0.3, slow(20.0)])
 def test_plausibility_check_accepts_honest_dp_sums_of_class_statistics(
     patients: int, offset: float, noise: float
 ) -> None:

@@ -38,6 +38,7 @@ from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.transport.messages import read_message_header
 from p2pftl.twin.twin import Twin
+from tests.support.cases import keep_fast, slow
 from tests.support.policies.lda_sites import (
     CLASSES,
     WIDTH,
@@ -183,8 +184,7 @@ def test_dp_lda_message_metadata_is_independent_of_patient_data(kind: str, tmp_p
     assert list_messages(20) == list_messages(21)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("kind", keep_fast(KINDS, "secure"))
 def test_lda_releases_statistics_of_each_new_patient_batch_once(
     kind: str, totals: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -207,10 +207,9 @@ def test_lda_releases_statistics_of_each_new_patient_batch_once(
     assert noise.var() == pytest.approx(total[-1], rel=0.25)
 
 
-@pytest.mark.parametrize("kind", ["private", "both"])
-@pytest.mark.parametrize("at", np.arange(0.75, 1.3, 0.1).round(2))
-@pytest.mark.parametrize("twin", ["ct-01", "ct-04"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("kind", ["private", slow("both")])
+@pytest.mark.parametrize("at", keep_fast([0.75, 0.85, 0.95, 1.05, 1.15, 1.25], 0.75))
+@pytest.mark.parametrize("twin", ["ct-01", slow("ct-04")])
 def test_crashed_twin_does_not_release_dp_statistics_twice(
     kind: str, at: float, twin: str, tmp_path: Path
 ) -> None:
@@ -231,9 +230,8 @@ def test_aborted_secure_aggregation_completes_when_member_returns(tmp_path: Path
     assert count_releases(outcome) == dict.fromkeys(run.names, 1)
 
 
-@pytest.mark.parametrize("at", [0.95, 0.1, 0.85, 1.05, 1.15])
-@pytest.mark.parametrize("twin", ["ct-04", "ct-01"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("at", [0.95, slow(0.1), slow(0.85), slow(1.05), slow(1.15)])
+@pytest.mark.parametrize("twin", ["ct-04", slow("ct-01")])
 def test_sum_has_awaited_site_that_is_off_for_longer_than_all_rounds(
     twin: str, at: float, tmp_path: Path
 ) -> None:
@@ -377,17 +375,15 @@ def test_secure_aggregation_does_not_run_with_three_twins_at_two_sites(tmp_path:
     assert max(event.bytes for event in outcome.of(events.MessageSent)) < 1000
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("kind", keep_fast(KINDS, "secure"))
 def test_resumed_dp_or_secure_lda_run_matches_uninterrupted_run(kind: str, tmp_path: Path) -> None:
     run = make_sites(kind, incidents=[Crash("ct-04", 0.95, 2.0)])
     resumed = simulate_with_restarts(run, tmp_path / "resumed", 12)
     assert resumed.digest == simulate(run, tmp_path / "whole").digest
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("size", [1e2, 1e6])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("kind", keep_fast(KINDS, "secure"))
+@pytest.mark.parametrize("size", [1e2, slow(1e6)])
 def test_garbage_of_one_member_is_left_out_of_head_and_degrades_run(
     kind: str, size: float, totals: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

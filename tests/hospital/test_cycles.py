@@ -11,6 +11,7 @@ from p2pftl.core import codes
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.network.status import TwinStatus
 from p2pftl.hospital.node.cycles import find_next_pause_round
+from tests.support.cases import slow
 from tests.support.hospital.nodes import federate, init_sites, p2pftl, read_error
 
 
@@ -38,11 +39,10 @@ def test_twin_completes_training_cycle_started_by_any_peer(
     "changes",
     [
         {"privacy": {"epsilon": 6}, "transfer": "head"},
-        {"fine_tune": 1},
+        slow({"fine_tune": 1}),
     ],
     ids=lambda changes: next(iter(changes)),
 )
-@pytest.mark.slow_after_first
 def test_continual_learning_rejects_settings_that_need_final_round(
     tmp_path: Path, changes: dict[str, Any]
 ) -> None:

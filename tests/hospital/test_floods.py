@@ -21,6 +21,7 @@ from p2pftl.hospital.network import listener, peer_server
 from p2pftl.hospital.network.listener import MAX_CONNECTIONS_PER_SITE
 from p2pftl.hospital.node import view
 from p2pftl.hospital.node.view import serve_metrics
+from tests.support.cases import slow
 from tests.support.floods import count_open, flood
 from tests.support.hospital.nodes import Sites
 from tests.support.hospital.peer_requests import ask, make_head
@@ -90,9 +91,9 @@ def test_gateway_keeps_slow_tls_handshake_during_connection_flood(
 ) -> None:
     async def check() -> None:
         async with sites.serve("a"):
-            with flood(port, 1, first) as slow, flood(port, FLOOD, greeting, source) as held:
+            with flood(port, 1, first) as sluggish, flood(port, FLOOD, greeting, source) as held:
                 await wait(lambda: count_open(held) <= MAX_WAITING_CONNECTIONS)
-                assert count_open(slow) == 1
+                assert count_open(sluggish) == 1
 
     asyncio.run(check())
 
@@ -115,12 +116,11 @@ def test_gateway_closes_stalled_connection(
     ("line", "header", "body"),
     [
         ("POST /probe", "Content-Length: 9", b"x"),
-        ("POST /probe", "Connection: close", b""),
-        ("GET /messages", "Content-Length: 9000000", bytes(1 << 20)),
+        slow("POST /probe", "Connection: close", b""),
+        slow("GET /messages", "Content-Length: 9000000", bytes(1 << 20)),
     ],
     ids=["slow body", "no end of TLS", "unread body"],
 )
-@pytest.mark.slow_after_first
 def test_gateway_limits_file_descriptors_per_member(
     sites: Sites, port: int, line: str, header: str, body: bytes
 ) -> None:
@@ -170,8 +170,7 @@ def test_connection_limit_treats_ipv6_subnet_as_one_client() -> None:
         assert [count_open([other]) for _, other in pairs] == [1, 0, 1]
 
 
-@pytest.mark.parametrize("greeting", [b"", b"GET /metr"], ids=["silent", "half a request"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("greeting", [b"", slow(b"GET /metr")], ids=["silent", "half a request"])
 def test_metrics_endpoint_stays_available_during_connection_flood(greeting: bytes) -> None:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with (

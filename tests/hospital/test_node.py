@@ -22,6 +22,7 @@ from p2pftl.policies.partners import NoPartners
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import DISHONEST_CODES
+from tests.support.cases import keep_fast
 from tests.support.hospital.nodes import LiveToy, Sites, wait_until
 from tests.support.hospital.toy_runs import make_toy
 from tests.support.toys import Large, Pull, Toy, simulate
@@ -74,8 +75,7 @@ def simulate_models(run: Toy, folder: Path) -> dict[str, str]:
     }
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("kind", keep_fast(KINDS, "plain"))
 def test_live_nodes_with_clock_skew_produce_same_models_as_simulation(
     kind: str, tmp_path: Path
 ) -> None:

@@ -72,8 +72,7 @@ def make_scenario(folder: Path, **changes: Any) -> dict[str, Any]:
     return SCENARIO | {"rounds": 6, "data": SCENARIO["data"] | {"path": "ct"}} | changes
 
 
-@pytest.mark.parametrize("kind", keep_fast(KINDS, "plain", "cloud", "secure"))
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("kind", keep_fast(KINDS, "plain"))
 @pytest.mark.nightly_after_first
 def test_local_live_run_produces_same_models_as_simulation(kind: str, tmp_path: Path) -> None:
     rehearse_and_simulate(tmp_path, make_scenario(tmp_path, **KINDS[kind]), "--executor=local")

@@ -19,6 +19,7 @@ from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import keep_fast, slow
 from tests.support.cli.app import app
 from tests.support.data import layouts
 from tests.support.data.imports import get_detail, import_source
@@ -97,8 +98,7 @@ def run_and_evaluate(name, suffix=""):
     return mean, scores.get("classifier") or scores["detector"], weights
 
 
-@pytest.mark.parametrize("layout", ALL_LAYOUTS)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("layout", keep_fast(ALL_LAYOUTS, layouts.kaggle_with_nested_copy))
 def test_messy_data_set_layout_loads_same_data_as_clean_label_table(layout):
     write_dirty_and_clean(layout, PICTURES)
     assert load_cohorts(DATA) == load_cohorts(Path("clean"))
@@ -252,8 +252,7 @@ def test_missing_image_is_not_replaced_by_file_of_same_name_in_other_split():
     assert "no such file" in get_detail(starter, "left out")
 
 
-@pytest.mark.parametrize("rival", ["table", "coco", "boxes and table", "folders"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("rival", ["table", slow("coco"), slow("boxes and table"), slow("folders")])
 def test_conflicting_label_sources_raise_error_that_labels_option_resolves(rival):
     write_images(DATA, PICTURES, "{label}/{n}.png")
     changed = [replace(PICTURES[0], label="malignant", boxes=()), *PICTURES[1:]]
@@ -325,8 +324,9 @@ def test_normalised_or_corner_coordinates_in_coco_are_refused(convert, word):
             read()
 
 
-@pytest.mark.parametrize("line", ["0 40 30 8 8", "2 .5 .5 .1 .1", "0 .5 .5 .1", "0 .5 .5 0 .1"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "line", ["0 40 30 8 8", slow("2 .5 .5 .1 .1"), slow("0 .5 .5 .1"), slow("0 .5 .5 0 .1")]
+)
 def test_images_with_invalid_yolo_annotations_are_left_out_and_counted(line):
     layouts.darknet(DATA, PICTURES)
     for number in (3, 9, 20):

@@ -15,6 +15,7 @@ from p2pftl.core.errors import DataError, UsageError
 from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.load import load_scenario, load_with_variants
 from p2pftl.scenario.plan import compile_plan
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.data.ct_volume import (
     SECRET,
@@ -101,16 +102,15 @@ def count_patients(catalogue):
     ("patterns", "count", "patients", "twins"),
     [
         (["{}/{}.png"], 3, 6, 2),
-        (["wrapper/{}/{}.png"], 20, 40, 4),
-        ([f"{{0}}/{SECRET} {{0}}{{1}}/{k}.png" for k in (1, 2)], 6, 12, 2),
-        (["train/{}/{}.png", "test/{}/{}.png"], 6, 24, 3),
-        (["{}/{}/1.png"], 21, 42, 4),
-        (["Training/{}/{}.png", "Testing/{}/{}.png"], 6, 24, 3),
-        (["train_set/{}/{}.png", "test_set/{}/{}.png"], 6, 24, 3),
-        ([f"{site}/{{}}/{{}}.png" for site in ("siteA", "Site 2", "west_clinic")], 4, 24, 3),
+        slow(["wrapper/{}/{}.png"], 20, 40, 4),
+        slow([f"{{0}}/{SECRET} {{0}}{{1}}/{k}.png" for k in (1, 2)], 6, 12, 2),
+        slow(["train/{}/{}.png", "test/{}/{}.png"], 6, 24, 3),
+        slow(["{}/{}/1.png"], 21, 42, 4),
+        slow(["Training/{}/{}.png", "Testing/{}/{}.png"], 6, 24, 3),
+        slow(["train_set/{}/{}.png", "test_set/{}/{}.png"], 6, 24, 3),
+        slow([f"{site}/{{}}/{{}}.png" for site in ("siteA", "Site 2", "west_clinic")], 4, 24, 3),
     ],
 )
-@pytest.mark.slow_after_first
 def test_starter_scenario_labels_images_by_class_folder(patterns, count, patients, twins):
     for pattern in patterns:
         write_pictures(pattern, count)
@@ -134,13 +134,12 @@ def test_dicom_starter_skips_and_counts_damaged_slice():
     ("image", "mask", "damaged"),
     [
         ("{1}/{0}.nii", "", "clear/0.nii"),
-        ("images/{}.nii", "masks/{}.nii", "images/0.nii"),
-        ("images/{}.nii", "masks/{}.nii", "masks/0.nii"),
-        ("{}/ct.nii", "{}/mask.nii", "0/ct.nii"),
-        ("{}/ct.nii", "{}/mask.nii", "0/mask.nii"),
+        slow("images/{}.nii", "masks/{}.nii", "images/0.nii"),
+        slow("images/{}.nii", "masks/{}.nii", "masks/0.nii"),
+        slow("{}/ct.nii", "{}/mask.nii", "0/ct.nii"),
+        slow("{}/ct.nii", "{}/mask.nii", "0/mask.nii"),
     ],
 )
-@pytest.mark.slow_after_first
 def test_volume_starter_skips_damaged_first_case_and_keeps_settings(image, mask, damaged):
     write_volumes(image, mask, offset=1024)
     cut_short(DATA / damaged)
@@ -385,12 +384,11 @@ def test_new_command_asks_for_label_csv_for_unlabelled_pacs_export():
     ("image", "mask"),
     [
         (SECRET + "{}/ct.nii.gz", SECRET + "{}/seg.nii.gz"),
-        ("images/{}.nii.gz", "masks/{}.nii.gz"),
-        ("volume-{}.nii", "segmentation-{}.nii"),
-        ("imagesTr/a_{}_0000.nii.gz", "labelsTr/a_{}.nii.gz"),
+        slow("images/{}.nii.gz", "masks/{}.nii.gz"),
+        slow("volume-{}.nii", "segmentation-{}.nii"),
+        slow("imagesTr/a_{}_0000.nii.gz", "labelsTr/a_{}.nii.gz"),
     ],
 )
-@pytest.mark.slow_after_first
 def test_starter_scenario_uses_segmentation_for_volumes_with_masks(image, mask):
     write_volumes(image, mask, offset=1024)
     source, catalogue, _ = plan_starter()

@@ -77,8 +77,7 @@ def equal(one: Tensor, other: Tensor) -> bool:
     return torch.equal(one, other) and one.stride() == other.stride() and one.dtype == other.dtype
 
 
-@pytest.mark.parametrize("name", BACKBONES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("name", keep_fast(BACKBONES, "compact"))
 def test_frozen_features_are_independent_of_batch_composition(
     models: dict[str, FlatModule], name: str
 ) -> None:
@@ -94,8 +93,7 @@ def test_frozen_features_are_independent_of_batch_composition(
             assert part.is_contiguous() or part.is_contiguous(memory_format=torch.channels_last)
 
 
-@pytest.mark.parametrize("name", keep_fast(BACKBONES, "compact", "squeezenet1_1"))
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("name", keep_fast(BACKBONES, "compact"))
 def test_cached_features_equal_recomputed_features_at_every_depth(
     models: dict[str, FlatModule], name: str
 ) -> None:

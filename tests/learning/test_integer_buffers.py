@@ -11,6 +11,7 @@ from safetensors.torch import load
 from torch import Tensor, nn
 
 import p2pftl
+from tests.support.cases import slow
 from tests.support.textbook import ROUNDS, read_inputs, run_scenario, write_textbook_scenario
 
 
@@ -33,10 +34,9 @@ class Annealed(nn.Module):
 
 @pytest.mark.parametrize(
     "settings",
-    [{"transfer": "fedbn"}, {"method": "scaffold"}, {"algorithm": "ditto:Ditto"}],
+    [{"transfer": "fedbn"}, slow({"method": "scaffold"}), slow({"algorithm": "ditto:Ditto"})],
     ids=str,
 )
-@pytest.mark.slow_after_first
 def test_each_twin_saves_its_own_integer_buffers_such_as_batch_norm_counter(
     settings: dict[str, str], tmp_path: Path
 ) -> None:

@@ -17,6 +17,7 @@ from p2pftl.learning.lora import Lora
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.model_file import merge_lora
 from tests.support import hub
+from tests.support.cases import slow
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import fit_model
 
@@ -52,8 +53,7 @@ def make_spec(kind: str, folder: Path) -> ModelSpec:
     return hub.pin_folder(folder / "m")
 
 
-@pytest.mark.parametrize("kind", ["test_resnet", "test_vit", "built-in", "own"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("kind", ["test_resnet", slow("test_vit"), slow("built-in"), slow("own")])
 def test_lora_trains_only_adapters_and_head_and_merges_into_base_weights(
     tmp_path: Path, kind: str
 ) -> None:

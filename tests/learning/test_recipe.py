@@ -29,6 +29,7 @@ from p2pftl.learning.transfer import Full, Phase, TrainingPlan
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
+from tests.support.cases import slow
 from tests.support.learning.classifiers import flatten_module
 from tests.support.scenario.scenario_text import text
 
@@ -77,17 +78,16 @@ def make_torch_optimizers(name: str, plain: Any, arguments: dict[str, Any]) -> l
 @pytest.mark.parametrize(
     ("name", "keys", "arguments"),
     [
-        *((name, {}, {}) for name in sorted(CLASSES.keys() - UNUSABLE.keys() - {"sgd"})),
-        ("sgd", {"momentum": 0.0}, {}),
+        *(slow(name, {}, {}) for name in sorted(CLASSES.keys() - UNUSABLE.keys() - {"sgd"})),
+        slow("sgd", {"momentum": 0.0}, {}),
         ("sgd", {"momentum": 0.9, "weight_decay": 0.1}, {}),
-        ("adam", {"weight_decay": 0.1}, {}),
-        ("sgd", {"momentum": 0.8}, {"nesterov": True}),
-        ("adamw", {"weight_decay": 0.5}, {"betas": [0.5, 0.9], "amsgrad": True}),
-        ("adam", {}, {"fused": True}),
-        ("rmsprop", {"momentum": 0.5, "weight_decay": 0.1}, {"centered": True}),
+        slow("adam", {"weight_decay": 0.1}, {}),
+        slow("sgd", {"momentum": 0.8}, {"nesterov": True}),
+        slow("adamw", {"weight_decay": 0.5}, {"betas": [0.5, 0.9], "amsgrad": True}),
+        slow("adam", {}, {"fused": True}),
+        slow("rmsprop", {"momentum": 0.5, "weight_decay": 0.1}, {"centered": True}),
     ],
 )
-@pytest.mark.slow_after_first
 def test_training_with_restored_optimizer_state_matches_plain_pytorch_loop(
     name: str, keys: dict[str, Any], arguments: dict[str, Any]
 ) -> None:

@@ -22,6 +22,7 @@ from p2pftl.gossip_lda.record import DenseRecord, FactorRecord, RecordFormat
 from p2pftl.learning.lda.class_statistics import REGRESSION
 from p2pftl.learning.lda.ridge import Penalty, Ridge
 from p2pftl.learning.lda.site_rows import UNKNOWN, SiteRows, compute_held_out_scores
+from tests.support.cases import slow
 
 WIDTH = 12
 ALL_TASKS = pytest.mark.parametrize("classes", [REGRESSION, 2, 4])
@@ -222,8 +223,7 @@ def test_multilabel_statistics_are_checked_per_label_and_may_lack_a_label() -> N
     assert result.suspects == ("reversed",)
 
 
-@pytest.mark.parametrize("attackers", [(), ("ct-03",), ("ct-03", "ct-31")])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("attackers", [(), slow(("ct-03",)), slow(("ct-03", "ct-31"))])
 def test_poisoning_detection_flags_exactly_the_attackers_among_forty_sites(
     attackers: tuple[str, ...],
 ) -> None:

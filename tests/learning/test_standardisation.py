@@ -27,6 +27,7 @@ from p2pftl.reporting.results.validation import describe_late_gain
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.twin.security.keys import KeyStore
+from tests.support.cases import keep_fast
 
 
 @pytest.fixture(scope="module")
@@ -57,13 +58,15 @@ def get_statistics(task, vector):
     return [task.layout.unflatten(vector)[f"head.{name}"] for name in STATISTICS]
 
 
-@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "settings",
-    [
-        *({"method": name} for name in ("fedavg", "gossip", "gossip_exact", "local", "pooled")),
-        *({"method": name} for name in ("scaffold", "def_kt", "fedavgm", "gossip_robust")),
-    ],
+    keep_fast(
+        [
+            *({"method": name} for name in ("fedavg", "gossip", "gossip_exact", "local", "pooled")),
+            *({"method": name} for name in ("scaffold", "def_kt", "fedavgm", "gossip_robust")),
+        ],
+        {"method": "fedavg"},
+    ),
     ids=str,
 )
 @pytest.mark.nightly_after_first

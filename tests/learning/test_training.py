@@ -21,6 +21,7 @@ from p2pftl.learning.networks.structure import trace_structure
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
 from p2pftl.learning.transfer import Full, Phase, TrainingPlan, Transfer
+from tests.support.cases import slow
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import fit_model, score_model
 from tests.support.learning.unfreezing import BodyOnly, GradualUnfreezing
@@ -223,11 +224,11 @@ def test_optimizer_state_survives_unfreezing(model: FlatModule, start: Vector) -
     assert {values.dtype for values in second.optimizer_state.values()} == {np.dtype(np.float32)}
 
 
-@pytest.mark.parametrize("backbone", ["compact", "mobilenet_v3_small"])
+@pytest.mark.parametrize("backbone", ["compact", slow("mobilenet_v3_small")])
 @pytest.mark.parametrize(
-    ("n", "batch", "steps"), [(1, 16, 1), (9, 8, 1), (17, 8, 2), (3, 1, 3), (10, 8, 2)]
+    ("n", "batch", "steps"),
+    [(1, 16, 1), slow(9, 8, 1), slow(17, 8, 2), slow(3, 1, 3), slow(10, 8, 2)],
 )
-@pytest.mark.slow_after_first
 def test_epoch_uses_every_image_and_handles_single_leftover_image(
     backbone: str, n: int, batch: int, steps: int
 ) -> None:
@@ -241,14 +242,13 @@ def test_epoch_uses_every_image_and_handles_single_leftover_image(
     "training_config",
     [
         TRAINING_CONFIG,
-        replace(TRAINING_CONFIG, epochs=3),
-        replace(TRAINING_CONFIG, steps=1),
-        replace(TRAINING_CONFIG, steps=7),
+        slow(replace(TRAINING_CONFIG, epochs=3)),
+        slow(replace(TRAINING_CONFIG, steps=1)),
+        slow(replace(TRAINING_CONFIG, steps=7)),
     ],
 )
-@pytest.mark.parametrize("policy", [Full(), BodyOnly(epochs=2)], ids=str)
-@pytest.mark.parametrize("n", [17, 20])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("policy", [Full(), slow(BodyOnly(epochs=2))], ids=str)
+@pytest.mark.parametrize("n", [17, slow(20)])
 def test_predicted_sample_count_matches_actual_training(
     model: FlatModule, start: Vector, training_config: TrainingConfig, policy: Transfer, n: int
 ) -> None:

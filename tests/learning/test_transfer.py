@@ -20,6 +20,7 @@ from p2pftl.learning.transfer import (
     Head,
     Transfer,
 )
+from tests.support.cases import keep_fast
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import fit_model
 from tests.support.learning.unfreezing import BodyOnly, FrozenStatistics, GradualUnfreezing
@@ -168,8 +169,7 @@ def test_fedprox_with_larger_mu_stays_closer_to_initial_weights(
     assert len(set(distances)) == 4
 
 
-@pytest.mark.parametrize("name", sorted(list_policies("transfer")))
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("name", keep_fast(sorted(list_policies("transfer")), "fedbn"))
 def test_every_transfer_policy_shares_valid_parameter_names(name: str) -> None:
     policy = find_policy("transfer", name)()
     for backbone in ("compact", "mobilenet_v3_small"):

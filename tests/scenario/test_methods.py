@@ -25,6 +25,7 @@ from p2pftl.scenario.methods import (
 )
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
+from tests.support.cases import keep_fast, slow
 from tests.support.cli.app import app
 from tests.support.hub import require_hub_model
 from tests.support.scenario.scenario_files import write
@@ -69,8 +70,7 @@ def test_every_method_preset_loads_is_identified_and_round_trips(
     assert load_scenario(tmp_path / "resolved.yaml") == scenario
 
 
-@pytest.mark.parametrize("former", METHODS)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("former", keep_fast(METHODS, "gossip"))
 def test_switching_method_removes_settings_specific_to_previous_method(
     tmp_path: Path, former: str
 ) -> None:
@@ -206,10 +206,9 @@ def test_comparison_flags_method_that_overrides_shared_settings(tmp_path: Path) 
     ("keys", "caveat"),
     [
         ({"aggregator": {"use": "median", "attackers": 1}}, "aggregator"),
-        ({"training": {"proximal": 0.01}}, "training.proximal"),
+        slow({"training": {"proximal": 0.01}}, "training.proximal"),
     ],
 )
-@pytest.mark.slow_after_first
 def test_comparison_flags_gossip_settings_that_fedavg_drops(
     tmp_path: Path, keys: dict[str, Any], caveat: str
 ) -> None:
@@ -259,8 +258,11 @@ def test_python_api_method_argument_overrides_scenario(
     assert run.summary["bytes_sent"] == 0
 
 
-@pytest.mark.parametrize("file", sorted(SCENARIOS.glob("*.yaml")), ids=lambda file: file.stem)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "file",
+    keep_fast(sorted(SCENARIOS.glob("*.yaml")), SCENARIOS / "attack.yaml"),
+    ids=lambda file: file.stem,
+)
 @pytest.mark.nightly_after_first
 def test_every_bundled_scenario_loads_with_gossip_fedavg_local_and_pooled(
     file: Path, provide_data: Callable[[Path], None]

@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 from p2pftl.core.errors import DataError
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import slow
 from tests.support.cli.app import app
 
 SOURCES = {
@@ -97,14 +98,13 @@ def test_cross_validation_keeps_twin_assignment_of_saved_data_partition(tmp_path
     ("pattern", "replacement", "code"),
     [
         (",train", ",later", "E334"),
-        ("ct-01", "ct-09", "E334"),
-        (",ill,", ",normal,", "E334"),
-        (r"\.png", ".jpg", "E334"),
-        (r"ill/.*\n", "", "E334"),
+        slow("ct-01", "ct-09", "E334"),
+        slow(",ill,", ",normal,", "E334"),
+        slow(r"\.png", ".jpg", "E334"),
+        slow(r"ill/.*\n", "", "E334"),
     ],
     ids=["split", "twin", "label", "unknown image", "missing image"],
 )
-@pytest.mark.slow_after_first
 def test_saved_data_partition_that_does_not_match_the_data_is_refused(
     tmp_path: Path, pattern: str, replacement: str, code: str
 ) -> None:

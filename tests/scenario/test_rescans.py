@@ -21,6 +21,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.rescans import rescan_shards
 from p2pftl.scenario.serialize import dump_scenario
+from tests.support.cases import keep_fast
 from tests.support.data.hospital import make_slice, save
 from tests.support.runs import run_locally
 from tests.support.scanner.stored_ct import draw_body, make_scenario, write_sources
@@ -86,8 +87,9 @@ def test_settings_and_incidents_under_test_are_all_that_exist():
     assert {*IMAGE_INCIDENTS, *STATE_INCIDENTS, "outage"} == {*FAULT_KINDS}
 
 
-@pytest.mark.parametrize("kind", [*SLICES, *VOLUMES, *WITHOUT_DEVICE, *WITHOUT_HU])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "kind", keep_fast([*SLICES, *VOLUMES, *WITHOUT_DEVICE, *WITHOUT_HU], "dicom")
+)
 def test_each_setting_changes_stored_images_or_is_refused_or_noted(kind, sources, tmp_path):
     plain = build_federation(make_scenario(tmp_path, sources[kind]))
     stored = read(plain)
@@ -294,8 +296,7 @@ def test_incident_without_arrivals_adds_to_twin_ends_and_survives_restart(source
     assert np.mean(read_at(link, 17) - before) == pytest.approx(0, abs=3)
 
 
-@pytest.mark.parametrize("kind", VOLUMES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("kind", keep_fast(VOLUMES, "nifti"))
 def test_incident_shifts_stored_volumes_until_their_quarantine(kind, sources, tmp_path):
     step = {"kind": "hu_step", "twin": "ct-01", "at": 3, "hu": 100}
     link = build_link(

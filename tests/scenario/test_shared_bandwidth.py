@@ -14,6 +14,7 @@ from p2pftl.gossip_lda.calibration import STATISTICS
 from p2pftl.gossip_lda.record_store import RecordStore, SignedRecord
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from tests.support.cases import slow
 from tests.support.runs import run_locally
 from tests.support.textbook import run_scenario, write_textbook_scenario
 from tests.support.topology.traffic import assert_within_rate
@@ -47,15 +48,16 @@ def list_cases() -> list[Any]:
     """Return all combinations. Those without a hub run only at night."""
     cases = []
     for method, topology, uplink in product(METHODS, TOPOLOGIES, UPLINKS):
-        if topology == "star":
-            cases.append(pytest.param(method, topology, uplink))
+        if (method, topology, uplink) == ("gossip_lda", "star", "default"):
+            cases.append((method, topology, uplink))
+        elif topology == "star":
+            cases.append(slow(method, topology, uplink))
         elif "fedavg" not in method:
             cases.append(pytest.param(method, topology, uplink, marks=pytest.mark.nightly))
     return cases
 
 
 @pytest.mark.parametrize(("method", "topology", "uplink"), list_cases())
-@pytest.mark.slow_after_first
 def test_run_on_slow_links_keeps_to_all_rates_and_nobody_is_late(
     tmp_path: Path, method: str, topology: str, uplink: str
 ) -> None:

@@ -34,7 +34,7 @@ from p2pftl.topology.incidents import Crash
 from p2pftl.twin.checkpoint import TwinState
 from p2pftl.twin.twin import Twin
 from tests.support.cases import keep_fast
-from tests.support.toys import Frozen, Heavy, list_aggregator_cases, simulate, toy
+from tests.support.toys import Frozen, Heavy, simulate, toy
 
 
 def state() -> TwinState:
@@ -254,9 +254,10 @@ def test_restored_twin_reaches_identical_model_and_optimizer_state(rounds: int) 
     }
 
 
-@pytest.mark.parametrize("aggregator", list_aggregator_cases())
+@pytest.mark.parametrize(
+    "aggregator", keep_fast(sorted(list_policies("aggregator")), "weighted_mean")
+)
 @pytest.mark.parametrize("codec", keep_fast(sorted(list_policies("codec")), "half"))
-@pytest.mark.slow_after_first
 @pytest.mark.nightly_after_first
 def test_twin_crash_without_message_loss_leaves_final_models_identical(
     aggregator: str, codec: str, tmp_path: Path

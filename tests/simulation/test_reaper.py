@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from p2pftl.simulation import processes
+from tests.support.cases import slow
 from tests.support.runs import COMMAND, FAULTY_SCENARIO, Watched, strays, write_scenario
 from tests.support.waiting import wait_for
 
@@ -108,7 +109,7 @@ def test_killing_compare_command_terminates_child_runs(
 
 
 MOMENTS = [
-    pytest.param("round 2/400", ("--executor", "local"), marks=pytest.mark.slow),
+    slow("round 2/400", ("--executor", "local")),
     *(
         pytest.param(moment, (), marks=[pytest.mark.slow, pytest.mark.ray])
         for moment in ("starting Ray", "importing torch", "round 2/400")

@@ -19,7 +19,7 @@ from p2pftl.simulation.worker import Worker
 from p2pftl.topology.uplink import Uplinks
 from p2pftl.twin.gossip import PlainExchange
 from p2pftl.twin.twin import Twin
-from tests.support.cases import keep_fast
+from tests.support.cases import keep_fast, slow
 from tests.support.simulation.restarts import simulate_with_restarts
 from tests.support.toys import Toy, Validated, make_faulty_run, simulate, toy
 from tests.support.twin.scanner_runs import UPGRADED, make_scanner_run, ward
@@ -37,8 +37,7 @@ POLICIES: Mapping[str, Mapping[str, Any]] = {
 
 
 @pytest.mark.parametrize("steps", keep_fast([3, 17, 50], 17))
-@pytest.mark.parametrize("policy", POLICIES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("policy", keep_fast(POLICIES, "synchronous"))
 @pytest.mark.nightly_after_first
 def test_repeatedly_resumed_run_matches_uninterrupted_run(
     policy: str, steps: int, tmp_path: Path
@@ -118,11 +117,10 @@ def test_worker_restores_one_twin_without_state_classes_of_other_twins(
     "run",
     [
         make_scanner_run(),
-        pytest.param(
+        slow(
             make_scanner_run(device_link=ward(arrivals=None, troubles=UPGRADED)),
-            marks=pytest.mark.slow,
         ),
-        pytest.param(make_scanner_run(pace=Asynchronous()), marks=pytest.mark.slow),
+        slow(make_scanner_run(pace=Asynchronous())),
     ],
     ids=["repaired", "upgraded", "asynchronous"],
 )

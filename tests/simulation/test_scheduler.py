@@ -34,7 +34,7 @@ from p2pftl.topology.incidents import Crash, Leave, Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, Ring, Star
 from p2pftl.topology.topologies import Epidemic as EpidemicGraph
-from tests.support.cases import keep_fast
+from tests.support.cases import keep_fast, slow
 from tests.support.history import check_history
 from tests.support.toys import Toy, conduct, make_faulty_run, simulate, toy
 
@@ -105,7 +105,6 @@ class Frail(LocalExecutor):
 
 @PACES
 @pytest.mark.parametrize("shuffle", keep_fast([None, 0, 1, 2], 0))
-@pytest.mark.slow_after_first
 def test_scheduler_never_advances_receiver_past_undelivered_message(
     pace: Any, shuffle: int | None, tmp_path: Path
 ) -> None:
@@ -185,7 +184,6 @@ def test_scheduler_deadlock_error_names_blocked_twins() -> None:
 
 
 @PACES
-@pytest.mark.slow_after_first
 def test_scheduler_emits_events_sorted_by_time_and_twin(pace: Any, tmp_path: Path) -> None:
     events = simulate(make_faulty_run(pace=pace), tmp_path, shuffle=3).events
     assert [(event.t, event.twin) for event in events] == sorted(
@@ -209,7 +207,6 @@ def test_scheduler_streams_events_instead_of_buffering_until_end(pace: Any, tmp_
 
 @PACES
 @pytest.mark.parametrize("after", keep_fast([1, 7, 40, 90], 40))
-@pytest.mark.slow_after_first
 def test_interrupted_run_emits_prefix_of_full_event_stream(
     pace: Any, after: int, tmp_path: Path
 ) -> None:
@@ -375,10 +372,9 @@ def test_scheduler_drops_dead_twin_without_checkpoint(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "deaths",
-    [{"ct-03": [1]}, {f"ct-0{k}": [3 + k % 3] for k in range(1, 9)}, {"cloud": [2, 4]}],
+    [{"ct-03": [1]}, slow({f"ct-0{k}": [3 + k % 3] for k in range(1, 9)}), slow({"cloud": [2, 4]})],
     ids=["first", "all", "cloud"],
 )
-@pytest.mark.slow_after_first
 def test_run_finishes_after_crash_of_one_twin_all_twins_or_cloud(
     deaths: dict[str, Sequence[int]], tmp_path: Path
 ) -> None:
@@ -430,7 +426,6 @@ def test_twin_lost_after_others_finish_is_reported_despite_pending_incident(
 
 @PACES
 @pytest.mark.parametrize("shuffle", keep_fast([None, 0], 0))
-@pytest.mark.slow_after_first
 @pytest.mark.nightly_after_first
 def test_scheduler_backpressure_bounds_event_buffer_without_changing_events(
     pace: Any, shuffle: int | None, tmp_path: Path

@@ -9,9 +9,14 @@ from typing import Any
 import pytest
 
 
+def slow(*values: Any, id: str | None = None) -> Any:
+    """Return one case of a parametrised test, marked as slow."""
+    return pytest.param(*values, id=id, marks=pytest.mark.slow)
+
+
 def keep_fast(cases: Iterable[Any], *fast: Any) -> list[Any]:
     """Return the cases of a parametrised test; all that are not in `fast` are marked as slow."""
-    return [case if case in fast else pytest.param(case, marks=pytest.mark.slow) for case in cases]
+    return [case if case in fast else slow(case) for case in cases]
 
 
 def cross(sweeps: int = 1, **axes: Mapping[str, Any]) -> pytest.MarkDecorator:

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pytest
 
 from p2pftl.core.events import Event, pack_event
 from p2pftl.core.params import ParameterLayout, Vector
@@ -57,6 +56,7 @@ from p2pftl.twin.security.keys import KeyRing, KeyStore
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import Exchange
+from tests.support.cases import slow
 
 LAYOUT = ParameterLayout(
     ("body.weight", "head.weight"), ((4, 3), (5,)), ("weight", "weight"), (0, 1)
@@ -529,7 +529,7 @@ class Wire(LocalExecutor):
 def list_aggregator_cases() -> list[Any]:
     """Return all aggregators as test cases; of the robust ones `make test` takes only `nnm`."""
     return [
-        pytest.param(name, marks=pytest.mark.slow)
+        slow(name)
         if name != "nnm" and RobustAggregator in find_policy("aggregator", name).__mro__
         else name
         for name in sorted(list_policies("aggregator"))

@@ -11,13 +11,14 @@ import pytest
 
 from p2pftl.topology.layout import compute_positions
 from p2pftl.topology.topologies import Clusters, Grid, Line, Regular, Ring, Star
+from tests.support.cases import slow
 
 
 @pytest.mark.parametrize(
     "policy",
     [
         *(Ring(1), Star(2), Star(3), Line(5), Grid(1, 4), Clusters(7, 2), Regular(4, 130)),
-        pytest.param(Regular(4, 1000), marks=pytest.mark.slow),
+        slow(Regular(4, 1000)),
     ],
     ids=str,
 )

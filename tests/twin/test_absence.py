@@ -31,6 +31,7 @@ from p2pftl.twin.client_sampling import ClientSampling
 from p2pftl.twin.interfaces import SharedModel, WeightedUpdate
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
+from tests.support.cases import slow
 from tests.support.history import check_history
 from tests.support.hospital.nodes import read_header
 from tests.support.toys import Outcome, Pull, Toy, Wire, conduct, simulate, toy
@@ -339,9 +340,7 @@ def test_roles_of_a_twin_that_is_absent_by_round_are_events(method: str, tmp_pat
 
 
 @pytest.mark.parametrize("every", [1, 3])
-@pytest.mark.parametrize(
-    "topology", [Complete(twins=4).build(1), pytest.param(RING, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("topology", [Complete(twins=4).build(1), slow(RING)])
 def test_hybrid_on_lossy_links_loses_less_than_one_round_of_training(
     topology: Topology, every: int, tmp_path: Path
 ) -> None:

@@ -16,6 +16,7 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.twin.twin import Twin
+from tests.support.cases import slow
 from tests.support.toys import Judged, Pull, Toy, Validated, make_faulty_run, toy
 
 
@@ -29,8 +30,7 @@ def run_all(run: Toy, folder: Path) -> tuple[dict[str, Twin], RunState]:
     return {name: member.twin for name, member in members.items() if member.twin}, state
 
 
-@pytest.mark.parametrize("pace", [Synchronous(4.0), Asynchronous()], ids=["lockstep", "free"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("pace", [Synchronous(4.0), slow(Asynchronous())], ids=["lockstep", "free"])
 def test_best_model_matches_logged_best_score_even_after_crash(
     pace: Synchronous | Asynchronous, tmp_path: Path
 ) -> None:

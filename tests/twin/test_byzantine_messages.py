@@ -31,7 +31,7 @@ from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import DISHONEST_CODES, Message, MessageHeader, hash_payload
 from p2pftl.twin.transport.value_checks import check_variances, clip_variances
 from tests.fuzzing.fuzz import NORM_LAYOUT, NormTask
-from tests.support.cases import cross
+from tests.support.cases import cross, slow
 from tests.support.toys import Outcome, Toy, make_faulty_run, simulate, toy
 
 ATTACKER, HONEST = "ct-04", ("ct-01", "ct-02", "ct-03")
@@ -247,15 +247,14 @@ def test_merging_extreme_push_sum_mass_does_not_get_honest_twins_flagged(
     ("incident", "speeds", "behind"),
     [
         (Outage("ct-02", 1.0, 6.0), {}, {"ct-02"}),
-        (
+        slow(
             Partition((("ct-01", "ct-02", "ct-03"),), 1.0, 6.0),
             {"ct-02": 0.3},
             {"ct-01", "ct-02", "ct-03"},  # ct-02 hears of it from its own side only
         ),
     ],
 )
-@pytest.mark.parametrize("witnesses", [1, 2])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("witnesses", [1, slow(2)])
 def test_lagging_honest_twins_catch_up_after_outage_or_partition(
     incident: Any, speeds: dict[str, float], behind: set[str], witnesses: int, tmp_path: Path
 ) -> None:

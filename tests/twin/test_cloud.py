@@ -30,6 +30,7 @@ from p2pftl.twin.checkpoint import CloudState
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.cloud_interfaces import Coordinator, Upload
 from p2pftl.twin.settings import CloudSettings
+from tests.support.cases import slow
 from tests.support.history import check_history
 from tests.support.toys import Pull, Toy, conduct, simulate, toy
 
@@ -84,7 +85,6 @@ def Uneven(name: str, seed: int, rate: float) -> Pull:  # noqa: N802 (a task)
 @every
 @calm
 @given(first=uploads(), then=uploads(), data=st.data())
-@pytest.mark.slow_after_first
 def test_server_aggregation_is_order_independent_and_does_not_mutate_inputs(
     policy: Coordinator, first: dict[str, Upload], then: dict[str, Upload], data: st.DataObject
 ) -> None:
@@ -115,7 +115,6 @@ def test_server_aggregation_is_order_independent_and_does_not_mutate_inputs(
 @every
 @calm
 @given(first=uploads(), then=uploads())
-@pytest.mark.slow_after_first
 def test_server_aggregation_gives_same_result_after_state_round_trip(
     policy: Coordinator, first: dict[str, Upload], then: dict[str, Upload]
 ) -> None:
@@ -314,9 +313,8 @@ def test_twin_rejoins_aggregation_after_cloud_link_is_restored(
 
 
 @pytest.mark.parametrize(
-    "pace", [Synchronous(5.0), Asynchronous()], ids=["synchronous", "asynchronous"]
+    "pace", [Synchronous(5.0), slow(Asynchronous())], ids=["synchronous", "asynchronous"]
 )
-@pytest.mark.slow_after_first
 def test_twins_keep_training_during_cloud_outage_and_reconnect_afterwards(
     pace: Any, tmp_path: Path
 ) -> None:

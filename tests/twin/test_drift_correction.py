@@ -23,6 +23,7 @@ from p2pftl.topology.incidents import Leave
 from p2pftl.topology.topologies import Complete, Ring
 from p2pftl.twin.settings import CloudSettings
 from tests.support import textbook
+from tests.support.cases import keep_fast, slow
 from tests.support.learning.toy_algorithms import ToyLearner
 from tests.support.simulation.restarts import simulate_with_restarts
 from tests.support.toys import LAYOUT, Pull, Toy, simulate, toy
@@ -66,8 +67,7 @@ def measure_error(run: Toy, folder: Path, names: tuple[str, ...] = ()) -> float:
     return float(np.mean([np.abs(vectors[name] - best).mean() for name in names]))
 
 
-@pytest.mark.parametrize("exchange", EXCHANGES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("exchange", keep_fast(EXCHANGES, "tree"))
 def test_drift_correction_removes_most_client_drift_error(exchange: str, tmp_path: Path) -> None:
     options = {"rounds": 16, "task": Bowl, **EXCHANGES[exchange]}
     plain = measure_error(toy(Ring(4).build(1), **options), tmp_path)
@@ -99,8 +99,7 @@ def test_drift_corrections_of_unequal_twins_cancel_in_the_mean(tmp_path: Path) -
         np.testing.assert_allclose(models[0][name], models[1][name], atol=1e-6)
 
 
-@pytest.mark.parametrize("exchange", ["asynchronous", "fedavg"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("exchange", ["asynchronous", slow("fedavg")])
 def test_drift_correction_state_survives_checkpoint_restore(exchange: str, tmp_path: Path) -> None:
     run = toy(Ring(3).build(1), rounds=4, task=Bowl, algorithms=CORRECTION, **EXCHANGES[exchange])
     resumed = simulate_with_restarts(run, tmp_path / "resumed", steps=7)

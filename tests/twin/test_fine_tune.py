@@ -12,13 +12,13 @@ from p2pftl.core import events
 from p2pftl.policies.pace import Asynchronous
 from p2pftl.policies.partners import NoPartners
 from p2pftl.twin.settings import CloudSettings
+from tests.support.cases import slow
 from tests.support.toys import Pull, simulate, toy
 
 CLOUD_ALONE = {"cloud": CloudSettings(1, 20.0, 10.0), "partners": NoPartners()}
 
 
-@pytest.mark.parametrize("way", [{}, CLOUD_ALONE, {"pace": Asynchronous()}], ids=str)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("way", [{}, slow(CLOUD_ALONE), slow({"pace": Asynchronous()})], ids=str)
 def test_fine_tune_rounds_train_last_merged_model_without_communication(
     way: dict[str, Any], tmp_path: Path
 ) -> None:

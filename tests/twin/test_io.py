@@ -17,6 +17,7 @@ from p2pftl.policies.attacks.model_poisoning import SignFlip
 from p2pftl.policies.pace import Asynchronous
 from p2pftl.policies.partners import RandomNeighbours
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
+from tests.support.cases import keep_fast
 from tests.support.policies.attacked_runs import add_attacks
 from tests.support.toys import Outcome, simulate
 from tests.support.twin.driver import DEADLINE, LATENCY, MODES, ROUNDS, Driver, make_run
@@ -119,8 +120,7 @@ def test_unenrolled_twin_is_neither_messaged_nor_waited_for(
     assert sum(bool(merged.weights) for merged in outcome.of(events.Merged)) == merges
 
 
-@in_every_mode
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("mode", keep_fast(MODES, "plain"))
 def test_minimum_round_duration_delays_rounds_without_changing_models(
     mode: str, tmp_path: Path
 ) -> None:

@@ -14,7 +14,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import METHODS
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.topologies import OnePeerExponential
-from tests.support.cases import keep_fast
+from tests.support.cases import keep_fast, slow
 from tests.support.cli.app import app
 from tests.support.runs import run_locally
 from tests.support.scenario.scenario_files import write
@@ -132,9 +132,8 @@ def test_directed_random_partners_equal_epidemic_learning(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize(
     ("setting", "sends_back"),
-    [("seed=1", True), ("partners.directed=true", False), ("pace=asynchronous", False)],
+    [("seed=1", True), slow("partners.directed=true", False), slow("pace=asynchronous", False)],
 )
-@pytest.mark.slow_after_first
 def test_plan_says_whether_chosen_neighbours_send_back(
     setting: str, sends_back: bool, tmp_path: Path
 ) -> None:

@@ -41,7 +41,6 @@ def test_twin_state_machine_makes_exactly_the_documented_transitions(
 
 
 @pytest.mark.parametrize("phase", RoundPhase, ids=lambda phase: phase.name)
-@pytest.mark.slow_after_first
 def test_twin_stopped_in_any_phase_stays_stopped(
     phase: RoundPhase, monkeypatch: pytest.MonkeyPatch
 ) -> None:

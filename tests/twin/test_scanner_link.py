@@ -36,7 +36,7 @@ from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd
 from p2pftl.twin.scanner_link import SimulatedScannerLink
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import MESSAGE_PREFIX, MessageHeader
-from tests.support.cases import cross
+from tests.support.cases import cross, slow
 from tests.support.history import check_history
 from tests.support.toys import Grey, Outcome, Pull, Ward, simulate, toy
 from tests.support.twin.scanner_runs import BROKEN, FOUR, UPGRADED, make_scanner_run, ward
@@ -205,7 +205,6 @@ def test_quarantined_twin_keeps_training_its_local_model(tmp_path: Path) -> None
 
 
 @PACES
-@pytest.mark.slow_after_first
 def test_quarantined_twin_uploads_no_model_to_cloud(pace: Any, tmp_path: Path) -> None:
     run = make_scanner_run(cloud=CloudSettings(every=1, wait=1.0, deadline=0.5), pace=pace)
     outcome = simulate(run, tmp_path)
@@ -442,8 +441,7 @@ def plain(events: Iterable[Any]) -> list[bytes]:
     return [facts.pack_event(event) for event in events]
 
 
-@pytest.mark.parametrize("at", [0.0, 1.3, 2.1, 4.9, 6.4, 8.0])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("at", [0.0, slow(1.3), slow(2.1), slow(4.9), slow(6.4), slow(8.0)])
 def test_scanner_restored_from_checkpoint_emits_same_events(at: float) -> None:
     troubles = {
         "ct-02": (*BROKEN["ct-02"], ScheduledFault("kvp_change", 33, params={"kvp": 100.0}))

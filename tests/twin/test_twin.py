@@ -40,7 +40,7 @@ from p2pftl.topology.incidents import CutLink, Join, Outage, Partition, SlowLink
 from p2pftl.topology.links import Link
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import MESSAGE_PREFIX
-from tests.support.cases import cross
+from tests.support.cases import cross, keep_fast, slow
 from tests.support.history import check_history
 from tests.support.toys import (
     LAYOUT,
@@ -124,8 +124,7 @@ def test_synchronous_gossip_equals_multiplication_by_mixing_matrix(
     )
 
 
-@every_graph
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("graph", keep_fast(GRAPHS.values(), GRAPHS["ring"]), ids=GRAPHS)
 def test_gossip_consensus_error_contracts_within_spectral_gap_bound(
     graph: Any, tmp_path: Path
 ) -> None:
@@ -187,7 +186,6 @@ def test_fp16_codec_shifts_model_mean_by_at_most_rounding_error(tmp_path: Path) 
 
 
 @cross(codec=registered("codec"), pace=paces(4.0))
-@pytest.mark.slow_after_first
 def test_run_with_combined_faults_is_valid_and_deterministic_for_every_codec(
     codec: str, pace: Any, tmp_path: Path
 ) -> None:
@@ -341,7 +339,6 @@ def test_gossip_preserves_mean_while_waiting_for_unresponsive_cloud(run: Toy, wa
         "one way": RandomNeighbours(2, directed=True),
     },
 )
-@pytest.mark.slow_after_first
 @pytest.mark.nightly_after_first
 def test_merged_weights_stay_within_range_of_initial_models(
     pace: str, aggregator: str, partners: Any, tmp_path: Path
@@ -458,7 +455,6 @@ DIRECTED = {
 
 
 @cross(case=DIRECTED, pace=paces(5.0), loss={"lossless": 0.0, "lossy": 0.3})
-@pytest.mark.slow_after_first
 @pytest.mark.nightly_after_first
 def test_push_sum_conserves_mass_and_sum_on_directed_and_time_varying_graphs(
     case: Any, pace: Any, loss: float, tmp_path: Path
@@ -481,15 +477,10 @@ def test_push_sum_conserves_mass_and_sum_on_directed_and_time_varying_graphs(
 
 @pytest.mark.parametrize(
     "case",
-    [
-        pytest.param(
-            case, marks=() if case in ("one-way partners", "undirected star") else pytest.mark.slow
-        )
-        for case in DIRECTED
-        if case != "one-way partners on a star"
-    ],
+    keep_fast(
+        [case for case in DIRECTED if case != "one-way partners on a star"], "one-way partners"
+    ),
 )
-@pytest.mark.slow_after_first
 @pytest.mark.nightly_after_first
 def test_push_sum_converges_to_initial_mean_on_directed_and_irregular_graphs(
     case: str, tmp_path: Path
@@ -561,9 +552,8 @@ def Same(name: str, seed: int, rate: float) -> Any:  # noqa: N802 (a task)
 
 
 @pytest.mark.parametrize(
-    "pace", [Synchronous(4.0), Asynchronous()], ids=["synchronous", "asynchronous"]
+    "pace", [Synchronous(4.0), slow(Asynchronous())], ids=["synchronous", "asynchronous"]
 )
-@pytest.mark.slow_after_first
 def test_run_with_combined_faults_finishes_with_consistent_event_history(
     pace: Any, tmp_path: Path
 ) -> None:
@@ -577,9 +567,8 @@ def test_run_with_combined_faults_finishes_with_consistent_event_history(
 
 
 @pytest.mark.parametrize(
-    "pace", [Synchronous(1.0), Asynchronous()], ids=["synchronous", "asynchronous"]
+    "pace", [Synchronous(1.0), slow(Asynchronous())], ids=["synchronous", "asynchronous"]
 )
-@pytest.mark.slow_after_first
 def test_network_partition_blocks_gossip_and_twins_reach_consensus_after_healing(
     pace: Any, tmp_path: Path
 ) -> None:
@@ -603,7 +592,6 @@ def test_network_partition_blocks_gossip_and_twins_reach_consensus_after_healing
 
 
 @cross(aggregator=registered("aggregator"), pace=paces(2.0))
-@pytest.mark.slow_after_first
 @pytest.mark.nightly_after_first
 def test_nan_updates_are_rejected_by_neighbours_and_run_continues(
     aggregator: str, pace: Any, tmp_path: Path

@@ -27,6 +27,7 @@ from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.dicom.decoders import HeaderDecoder
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
+from tests.support.cases import keep_fast
 from tests.support.cli.app import app
 from tests.support.data.hospital import draw_slice, make_enhanced, make_slice, save, write_studies
 
@@ -118,8 +119,7 @@ DAMAGES = {
 }
 
 
-@pytest.mark.parametrize("damage", DAMAGES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("damage", keep_fast(DAMAGES, "empty"))
 def test_decode_cache_rebuilds_corrupt_entry(source: Dicom, cache: Path, damage: str) -> None:
     expected = read_all(source)
     sound = {entry: entry.read_bytes() for entry in list_entries(cache, "SliceDecoder")}

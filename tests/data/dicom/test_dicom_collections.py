@@ -27,6 +27,7 @@ from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.pixels import read_hounsfield
 from p2pftl.data.dicom.slice_file import parse_headers
 from p2pftl.hospital.monitor.external_phantoms import check_phantom_files
+from tests.support.cases import slow
 
 PACKAGES = ("pydicom", "data_store", "pynetdicom", "nibabel")  # data_store is pydicom-data
 DOWNLOADS = os.environ.get("P2PFTL_DICOM_FILES")
@@ -126,7 +127,7 @@ def test_dicom_reader_matches_pydicom_or_rejects_file_with_reason() -> None:
     assert all(outcome == "read" or outcome.startswith("E3") for outcome in outcomes)
 
 
-@pytest.mark.parametrize("size_cap", [2**16, pytest.param(2**30, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("size_cap", [2**16, slow(2**30)])
 @pytest.mark.slow
 def test_dicom_reader_hu_values_match_pydicom_across_transfer_syntaxes(size_cap: int) -> None:
     pytest.importorskip("libjpeg", reason="needs the extra `data`")

@@ -25,6 +25,7 @@ from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import SkipReason
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.whole_study import list_whole_study
+from tests.support.cases import slow
 from tests.support.data.ct_file import (  # fmt: skip
     BIG_ENDIAN,
     DEFLATED,
@@ -566,7 +567,7 @@ def outcome(path: Path) -> str:
     return refusal.code
 
 
-@pytest.mark.parametrize("attempts", [200, pytest.param(600, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("attempts", [200, slow(600)])
 def test_fuzzed_dicom_file_raises_only_data_error(attempts: int, tmp_path: Path) -> None:
     sound = {syntax: encode(elements(16), syntax) for syntax in (EXPLICIT, IMPLICIT, DEFLATED)}
     path = tmp_path / "mutant.dcm"

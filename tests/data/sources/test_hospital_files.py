@@ -22,6 +22,7 @@ from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import keep_fast, slow
 from tests.support.data.ct_file import SECRET
 from tests.support.data.dicom_errors import catch_dicom_error
 from tests.support.data.dicom_folders import (
@@ -116,8 +117,7 @@ def test_dicom_source_handles_corrupt_zip_and_blocks_path_traversal(tmp_path: Pa
     assert "E330 1 of 6 files" in list_folder(root, broken="skip").notes[0]
 
 
-@pytest.mark.parametrize("syntax", [None, uid.RLELossless])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("syntax", [None, slow(uid.RLELossless)])
 def test_multi_frame_enhanced_ct_reads_same_as_single_frame_files(
     tmp_path: Path, syntax: uid.UID | None
 ) -> None:
@@ -203,9 +203,8 @@ def test_unspecified_dicom_rescale_type_requires_assume_hu_option(tmp_path: Path
 # --- geometry
 
 
-@pytest.mark.parametrize("mirror", [False, True])
-@pytest.mark.parametrize("turns", range(4))
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("mirror", [False, slow(True)])
+@pytest.mark.parametrize("turns", keep_fast(range(4), 0))
 def test_slices_boxes_and_volumes_are_invariant_to_patient_orientation(
     tmp_path: Path, turns: int, mirror: bool
 ) -> None:

@@ -16,6 +16,7 @@ from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.data.ct_volume import (
     SECRET,
@@ -182,12 +183,11 @@ def scenario(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     ("changes", "metric"),
     [
         ({}, "accuracy"),
-        ({"method": "gossip_lda"}, "auroc"),
-        ({"task": "multilabel"}, "auroc"),
-        pytest.param({"task": "regression", "rounds": 8}, "r2", marks=pytest.mark.slow),
+        slow({"method": "gossip_lda"}, "auroc"),
+        slow({"task": "multilabel"}, "auroc"),
+        slow({"task": "regression", "rounds": 8}, "r2"),
     ],
 )
-@pytest.mark.slow_after_first
 def test_federated_training_on_3d_volumes_reaches_target_score(
     changes: dict[str, Any], metric: str, scenario: dict[str, Any], tmp_path: Path
 ) -> None:

@@ -11,6 +11,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.volumes.geometry import Geometry
 from p2pftl.data.volumes.grid import choose_grid, resample_image, resample_labels, restore_labels
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
+from tests.support.cases import keep_fast
 from tests.support.data.scans import (
     BALL_HU,
     BALL_ML,
@@ -53,8 +54,7 @@ def check_ball(files: VolumeFiles) -> None:
     np.testing.assert_array_equal(restore_labels(labels, grid, geometry), mask)
 
 
-@pytest.mark.parametrize("name", SERIES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("name", keep_fast(SERIES, "supine"))
 def test_dicom_resampling_preserves_sphere_shape_and_position(tmp_path: Path, name: str) -> None:
     files = find_volume(scan_series(tmp_path, **SERIES[name]))
     check_ball(files)

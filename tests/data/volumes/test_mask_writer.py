@@ -16,6 +16,7 @@ from pydicom import dcmread
 from p2pftl.data.volumes import grid
 from p2pftl.data.volumes.mask_writer import MaskNames, write_masks
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
+from tests.support.cases import keep_fast
 from tests.support.data.ct_volume import SECRET, write_nifti
 from tests.support.data.drawn_case import write_slices
 from tests.support.data.scans import (
@@ -114,8 +115,7 @@ def test_written_nifti_mask_aligns_with_source_volume(tmp_path: Path, name: str)
         check_with_itk(written["mask"], SimpleITK.ReadImage(file))
 
 
-@pytest.mark.parametrize("name", SERIES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("name", keep_fast(SERIES, "supine"))
 def test_written_seg_and_nifti_masks_align_with_source_dicom_series(
     tmp_path: Path, name: str
 ) -> None:

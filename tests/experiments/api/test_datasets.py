@@ -28,6 +28,7 @@ from p2pftl.errors import P2pftlError
 from p2pftl.experiments.api.scenarios import resolve_scenario_arguments
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import slow
 from tests.support.experiments.api import SMALL, Net, draw, make_sites
 from tests.support.experiments.api import train as train_with_report
 
@@ -180,7 +181,7 @@ def make_monai_draw() -> Any:
         lambda: np.random.RandomState().rand,
         lambda: lambda: GLOBAL_GENERATOR.random(),
         lambda: partial(torch.rand, (), generator=torch.Generator()),
-        pytest.param(make_monai_draw, marks=pytest.mark.slow),
+        slow(make_monai_draw),
     ],
     ids=["torch", "numpy", "python", "attribute", "global variable", "torch generator", "MONAI"],
 )

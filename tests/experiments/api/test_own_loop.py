@@ -20,6 +20,7 @@ from typer.testing import CliRunner
 import p2pftl
 from p2pftl.errors import P2pftlError
 from p2pftl.policies import TrainingRound
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.experiments.api import Net, make_sites
 
@@ -396,11 +397,10 @@ def test_table_example_runs_from_its_scenario_file_and_writes_a_report() -> None
     assert "E632" in audit.output
 
 
-@pytest.mark.slow_after_first
 @pytest.mark.filterwarnings("ignore:::lightning", "ignore:::monai")
 @pytest.mark.parametrize(
     ("name", "bound"),
-    [("classifier", 0.95), ("monai_segmentation", 0.6), ("lightning_module", 0.2)],
+    [("classifier", 0.95), slow("monai_segmentation", 0.6), slow("lightning_module", 0.2)],
 )
 def test_example_project_learns(name: str, bound: float) -> None:
     headline = runpy.run_path(str(EXAMPLES / f"{name}.py"), run_name="__main__")["run"].headline

@@ -11,6 +11,7 @@ from torch import nn
 
 import p2pftl
 from p2pftl.errors import P2pftlError
+from tests.support.cases import slow
 
 
 def make_images(count: int, first_patient: int) -> tuple[Any, ...]:
@@ -28,11 +29,10 @@ def run_with(test: object, out: Path) -> p2pftl.Run:
     ("test", "is_within_sites"),
     [
         (make_images(30, 300), False),
-        ({"north": make_images(12, 300), "south": make_images(18, 400)}, True),
+        slow({"north": make_images(12, 300), "south": make_images(18, 400)}, True),
     ],
     ids=["common", "by site"],
 )
-@pytest.mark.slow_after_first
 def test_user_supplied_test_set_replaces_random_test_split(
     tmp_path: Path, test: object, is_within_sites: bool
 ) -> None:
@@ -41,8 +41,7 @@ def test_user_supplied_test_set_replaces_random_test_split(
     assert run.headline.metric.key.startswith("site_") == is_within_sites
 
 
-@pytest.mark.parametrize(("given", "other"), [("test", "validation"), ("validation", "test")])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(("given", "other"), [("test", "validation"), slow("validation", "test")])
 def test_fraction_beside_a_given_set_is_reported_as_ignored(
     tmp_path: Path, given: str, other: str
 ) -> None:

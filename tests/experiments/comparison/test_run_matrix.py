@@ -20,6 +20,7 @@ from p2pftl.experiments.comparison.run_matrix import (
 )
 from p2pftl.policies.cloud.clustered import ClusteredFL
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import slow
 from tests.support.experiments.comparison_scenario import TINY
 
 MANY = ",".join(map(str, range(1, 42)))
@@ -193,9 +194,8 @@ def load_back(cell: RunSpec, folder: Path) -> object:
 
 @pytest.mark.parametrize(
     ("status", "again"),
-    [("done", False), ("degraded", False), ("interrupted", True), ("failed", True)],
+    [("done", False), slow("degraded", False), slow("interrupted", True), slow("failed", True)],
 )
-@pytest.mark.slow_after_first
 def test_comparison_reruns_interrupted_and_failed_runs_only(
     tiny: Path, tmp_path: Path, status: str, again: bool
 ) -> None:

@@ -34,6 +34,7 @@ from p2pftl.learning.tasks.out_of_distribution import (
     fit_ood_reference,
     measure_distances,
 )
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.data.hospital import write_studies
 from tests.support.experiments.trained_models import describe_pictures, list_test_files, train
@@ -117,12 +118,11 @@ def test_predict_flags_out_of_distribution_image_with_single_warning(
     "settings",
     [
         {},
-        ALONE | {"method": "gossip_lda", "knowledge": {"min_patients": 20}},
-        pytest.param(ALONE | {"privacy": {"epsilon": 8}}, marks=pytest.mark.slow),
+        slow(ALONE | {"method": "gossip_lda", "knowledge": {"min_patients": 20}}),
+        slow(ALONE | {"privacy": {"epsilon": 8}}),
     ],
     ids=["few patients", "min_patients", "privacy"],
 )
-@pytest.mark.slow_after_first
 def test_ood_check_is_skipped_with_notice_for_small_cohorts_or_dp_models(
     settings: dict[str, Any], pictures: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -19,6 +19,7 @@ from p2pftl.experiments.inference.cases import DetectionPageWriter, write_exampl
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import TrainedModel, load_model
 from p2pftl.hospital.pacs.answers import compose
+from tests.support.cases import slow
 from tests.support.data.nodules import PIXEL_MM, PLANTED, save_series, scan_spheres, write_annotated
 from tests.support.experiments.report_regions import read_regions
 
@@ -77,8 +78,7 @@ def test_detections_are_not_merged_across_slices_without_position(
     assert [row["x mm"] for row in predict_files(model, [tmp_path], tmp_path).rows] == [None] * 3
 
 
-@pytest.mark.parametrize("spheres", [PLANTED, ()])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("spheres", [PLANTED, slow(())])
 def test_dicom_structured_report_has_roi_per_detection_and_quarantine_label(
     model: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spheres: tuple
 ) -> None:

@@ -23,6 +23,7 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
 from tests.support.data.dicom_folders import lay_patient
@@ -53,13 +54,19 @@ def run(pictures: Path, tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
     "settings",
     [
         {"data.stretch": False},
-        {"model": {"embedding": "all"}, "method": "fedavg", "transfer": "head", "knowledge": "lda"},
-        {"model": "torchvision.models:squeezenet1_0"},
-        {"data.permuted_labels": ["ct-01"]},
+        slow(
+            {
+                "model": {"embedding": "all"},
+                "method": "fedavg",
+                "transfer": "head",
+                "knowledge": "lda",
+            }
+        ),
+        slow({"model": "torchvision.models:squeezenet1_0"}),
+        slow({"data.permuted_labels": ["ct-01"]}),
     ],
     ids=str,
 )
-@pytest.mark.slow_after_first
 def test_saved_model_predictions_reproduce_test_loss_of_run(
     pictures: Path, tmp_path: Path, settings: dict[str, Any]
 ) -> None:
@@ -225,7 +232,7 @@ def test_predicted_masks_align_with_nifti_and_dicom_input(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize(
     "backbone",
-    ["squeezenet1_1", "mobilenet_v3_small", pytest.param("resnet18", marks=pytest.mark.slow)],
+    ["squeezenet1_1", "mobilenet_v3_small", slow("resnet18")],
 )
 @pytest.mark.slow
 def test_saved_weights_give_same_outputs_in_stock_torchvision_model(
@@ -263,9 +270,7 @@ def test_documented_inference_snippet_works_without_p2pftl_installed(
 @pytest.mark.filterwarnings(
     "ignore::DeprecationWarning", "ignore::FutureWarning", "ignore::UserWarning"
 )
-@pytest.mark.parametrize(
-    "format", ["torch", "torchscript", pytest.param("onnx", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("format", ["torch", "torchscript", slow("onnx")])
 def test_exported_model_matches_original_outputs_and_includes_class_names(
     run: p2pftl.Run, tmp_path: Path, format: str
 ) -> None:

@@ -19,6 +19,7 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.experiments.inference import prediction
 from p2pftl.reporting.results.what_if import Outcome, WhatIfResult
 from p2pftl.scanner.qa.verdicts import QaLimits
+from tests.support.cases import slow
 from tests.support.data.ct_file import SECRET
 from tests.support.data.hospital import save
 from tests.support.scanner.stored_ct import PATIENTS, make_scenario, write_sources
@@ -145,10 +146,15 @@ def test_sweep_notes_impossible_changes_but_asking_for_them_is_refused(train, ro
         p2pftl.load_model(train("regression")).what_if(root / "dicom")
 
 
-@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("kernel", "is_stress_test"),
-    [("Pair", False), ("Third", True), ("Sheet", True), ("soft", True), ("bone", True)],
+    [
+        ("Pair", False),
+        slow("Third", True),
+        slow("Sheet", True),
+        slow("soft", True),
+        slow("bone", True),
+    ],
 )
 def test_kernel_is_a_prediction_only_if_fitted_from_that_of_the_images(
     kernel, is_stress_test, train, root, tmp_path

@@ -22,6 +22,7 @@ from p2pftl.policies.robust import CoordinateMedian, TrimmedMean
 from p2pftl.reporting.report.terminal.live import LiveDisplay
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.twin.security.update_filter import OPPOSED, OUTLYING
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.policies.protocol_attacks import FalseRound
 from tests.support.runs import run_locally
@@ -166,12 +167,11 @@ def run_attack(out: Path, **settings: Any) -> p2pftl.Run:
     "exchange",
     [
         {},
-        {"aggregator": {"use": "krum", "attackers": 2}},
-        {"partners": "none", "cloud": {"use": "fedavg", "every": 1, "wait": 30}},
+        slow({"aggregator": {"use": "krum", "attackers": 2}}),
+        slow({"partners": "none", "cloud": {"use": "fedavg", "every": 1, "wait": 30}}),
     ],
     ids=["gossip", "krum", "cloud"],
 )
-@pytest.mark.slow_after_first
 def test_default_update_filter_identifies_attackers_and_training_succeeds(
     tmp_path: Path, exchange: dict[str, Any]
 ) -> None:

@@ -26,7 +26,7 @@ from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.incidents import Crash, Join, Leave, Outage
 from p2pftl.topology.links import Link
 from p2pftl.twin.settings import CloudSettings
-from tests.support.cases import keep_fast
+from tests.support.cases import keep_fast, slow
 from tests.support.runs import FAULTY_SCENARIO, finished, run_locally, write_scenario
 from tests.support.toys import Outcome, Toy, Validated, make_outcome, simulate, toy
 
@@ -124,7 +124,7 @@ def play_with_stop(
     ("steps", "shuffle"),
     [
         (40, 1),
-        *(pytest.param(*case, marks=pytest.mark.slow) for case in ((None, 1), (7, 2), (40, None))),
+        *(slow(*case) for case in ((None, 1), (7, 2), (40, None))),
     ],
 )
 @pytest.mark.parametrize(

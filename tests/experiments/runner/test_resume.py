@@ -32,6 +32,7 @@ from p2pftl.simulation.checkpoint_store import (
 )
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant_state import SchedulerState
+from tests.support.cases import slow
 from tests.support.runs import (
     COMMAND,
     FAULTY_SCENARIO,
@@ -92,8 +93,8 @@ def stop_at(
 
 MOMENTS = [
     ("local", "local", signal.SIGKILL, 0.6),
-    pytest.param("ray", "local", signal.SIGKILL, 0.6, marks=pytest.mark.slow),
-    pytest.param("local", "ray", signal.SIGINT, 0.8, marks=pytest.mark.slow),
+    slow("ray", "local", signal.SIGKILL, 0.6),
+    slow("local", "ray", signal.SIGINT, 0.8),
 ]
 DRAWN = np.random.default_rng(18).uniform(size=30)
 
@@ -103,12 +104,11 @@ DRAWN = np.random.default_rng(18).uniform(size=30)
     [
         *MOMENTS,
         *(
-            pytest.param(
+            slow(
                 ("local", "ray")[k % 2],
                 ("local", "ray")[k // 2 % 2],
                 (signal.SIGKILL, signal.SIGTERM)[k // 4 % 2],
                 float(share),
-                marks=pytest.mark.slow,
             )
             for k, share in enumerate(DRAWN)
         ),

@@ -19,7 +19,7 @@ from p2pftl.core import events as facts
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.reporting.results import event_log
 from p2pftl.scenario.load import load_scenario
-from tests.support.cases import keep_fast
+from tests.support.cases import keep_fast, slow
 from tests.support.cli.app import app
 from tests.support.data import ct_file
 from tests.support.reporting.run_reports import remove_replay_script
@@ -344,10 +344,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize(
-    "family", keep_fast(FAMILIES, "push-sum", "asynchronous", "gradual", "fedper", "fedprox")
-)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("family", keep_fast(FAMILIES, "push-sum"))
 @pytest.mark.nightly_after_first
 def test_run_completes_with_each_gossip_and_transfer_policy(
     family: str, tmp_path: Path, synthetic_cache: Path
@@ -432,8 +429,7 @@ def sources(folder: Path) -> dict[str, dict[str, Any]]:
     }
 
 
-@pytest.mark.parametrize("kind", ["dicom", "images", "npz"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("kind", ["dicom", slow("images"), slow("npz")])
 def test_file_data_sources_run_end_to_end_without_image_previews_by_default(
     kind: str, tmp_path: Path
 ) -> None:

@@ -18,6 +18,7 @@ from typer.testing import CliRunner
 
 import p2pftl
 from p2pftl.experiments.trackers.tracker import read_tracked_run
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.runs import ROOT, CliResult, Watched, run_locally, write_scenario
 
@@ -126,7 +127,7 @@ def require(tracker: str) -> None:
 
 @pytest.mark.parametrize(
     "tracker",
-    ["tensorboard", *(pytest.param(name, marks=pytest.mark.slow) for name in ("mlflow", "wandb"))],
+    ["tensorboard", *(slow(name) for name in ("mlflow", "wandb"))],
 )
 @pytest.mark.slow
 def test_experiment_tracker_logs_each_value_once_across_resume_and_export(

@@ -17,6 +17,7 @@ from p2pftl.hospital.network.status import Scores, SiteStatus, TwinStatus
 from p2pftl.policies.codecs import Dense
 from p2pftl.twin.interfaces import DeviceStatus
 from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader
+from tests.support.cases import slow
 from tests.support.hospital.consent_steps import agree, forge, make, read_consent
 from tests.support.hospital.nodes import SCENARIO, federate, read_error
 
@@ -27,25 +28,26 @@ TWO = {"classes": ["a", "b"]}
     ("task", "data", "words"),
     [
         ("multilabel", {"use": "images", "targets": ["hiv"]}, ["columns of your table: hiv"]),
-        ("multilabel", {"use": "dicom", "targets": ["hiv"]}, ["columns of your table: hiv"]),
-        ("classification", {"use": "dicom", "label": "manufacturer", **TWO}, ["Manufacturer: a"]),
-        ("classification", {"use": "dicom", "label": "boxes"}, ["your boxes", "lesion"]),
-        ("classification", {"use": "npz", "test": 0.8, **TWO}, ["arrays", "test 0.8"]),
-        (
+        slow("multilabel", {"use": "dicom", "targets": ["hiv"]}, ["columns of your table: hiv"]),
+        slow(
+            "classification", {"use": "dicom", "label": "manufacturer", **TWO}, ["Manufacturer: a"]
+        ),
+        slow("classification", {"use": "dicom", "label": "boxes"}, ["your boxes", "lesion"]),
+        slow("classification", {"use": "npz", "test": 0.8, **TWO}, ["arrays", "test 0.8"]),
+        slow(
             "classification",
             {"use": "labelled_volumes", "series": {"description": "prostate"}, **TWO},
             ["column label", "prostate"],
         ),
-        (
+        slow(
             "segmentation",
             {"use": "volumes", "structures": {"liver": "tumou?r"}, "sites": ["ward7"]},
             ['match ["tumou?r"]', "ward7"],
         ),
-        ("detection", {"use": "coco_boxes", "classes": ["implant"]}, ["categories implant"]),
-        ("detection", {"use": "dicom_boxes", "block": 5}, ["VOC", "block 5"]),
+        slow("detection", {"use": "coco_boxes", "classes": ["implant"]}, ["categories implant"]),
+        slow("detection", {"use": "dicom_boxes", "block": 5}, ["VOC", "block 5"]),
     ],
 )
-@pytest.mark.slow_after_first
 def test_consent_screen_lists_data_and_labels_to_be_read(
     sites_folder: Path, task: str, data: dict[str, Any], words: list[str]
 ) -> None:

@@ -26,6 +26,7 @@ from p2pftl.hospital.network.status import DeclineNotice, StatisticsSharingStatu
 from p2pftl.hospital.node.sum_waiting import SecureSumWaitStatus
 from p2pftl.hospital.node.view import VIEW_FILE, NetworkView, SiteView
 from p2pftl.hospital.organiser import get_today
+from tests.support.cases import slow
 from tests.support.hospital.consent_steps import agree, make
 from tests.support.hospital.nodes import FINGERPRINT, Sites, p2pftl, read_error, read_fingerprint
 from tests.support.hospital.proposals import answer, get_present, get_site, get_store, propose
@@ -153,8 +154,7 @@ def test_declining_experiment_on_terminal_asks_for_confirmation_even_if_named(jo
         assert get_present(joined, "south").decisions.is_declined == (typed == "yes")
 
 
-@pytest.mark.parametrize("option", ["--experiment=lung", "--yes"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("option", ["--experiment=lung", slow("--yes")])
 def test_declining_proposed_extension_keeps_site_in_current_experiment(
     joined: Path, option: str
 ) -> None:

@@ -13,6 +13,7 @@ from p2pftl.core import codes
 from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.privacy.budget import describe_budget
+from tests.support.cases import slow
 from tests.support.hospital.consent_steps import agree, make
 from tests.support.hospital.copies import read_split
 from tests.support.hospital.nodes import p2pftl, read_error, read_fingerprint
@@ -82,8 +83,7 @@ def test_key_renewal_fails_without_site_secret_or_while_node_runs(sites_folder: 
     assert site.make_card() == card
 
 
-@pytest.mark.parametrize("change", ["keys", "address"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("change", ["keys", slow("address")])
 def test_confirming_new_relay_keys_or_address_requires_federation_file(
     sites_folder: Path, change: str
 ) -> None:

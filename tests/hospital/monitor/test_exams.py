@@ -16,6 +16,7 @@ from p2pftl.scanner.state.text_view import (
     format_protocol_doses,
     load_twin_log,
 )
+from tests.support.cases import slow
 from tests.support.data.ct_file import SECRET, text
 from tests.support.scanner.ct_headers import (
     KVP,
@@ -96,12 +97,11 @@ def test_dose_report_warns_when_total_contradicts_exposures(tmp_path: Path) -> N
     ("second", "more", "dlp"),
     [
         pytest.param([1, 2], {}, 560, id="grows"),
-        pytest.param([2], {"begun": "20240229102500"}, 560, id="continued"),
-        pytest.param([1], {"study": 2}, 280, id="under another study"),
+        slow([2], {"begun": "20240229102500"}, 560, id="continued"),
+        slow([1], {"study": 2}, 280, id="under another study"),
     ],
 )
-@pytest.mark.parametrize("step", [1, -1])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("step", [1, slow(-1)])
 def test_two_dose_reports_of_one_exam_count_each_exposure_once(
     tmp_path: Path, second: list[int], more: dict[str, Any], dlp: float, step: int
 ) -> None:

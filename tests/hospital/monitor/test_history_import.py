@@ -14,6 +14,7 @@ from p2pftl.hospital.monitor.history_import import HistoryImport, import_history
 from p2pftl.hospital.monitor.ingest import DicomIngest
 from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.text_view import load_twin_log
+from tests.support.cases import slow
 from tests.support.cli.twin_commands import run_twin_command
 from tests.support.scanner.drawn_phantoms import Drawing
 from tests.support.scanner.phantom_files import QUICK, at, phantom, took
@@ -42,11 +43,10 @@ def scan_phantom(folder: Path, day: int, **change: Any) -> DeviceState:
     ("change", "status", "lifecycle"),
     [
         ({}, "pass", "active"),
-        ({"offset": 4}, "warn", "commissioning"),
-        ({"mas": 80}, "fail", "quarantined"),
+        slow({"offset": 4}, "warn", "commissioning"),
+        slow({"mas": 80}, "fail", "quarantined"),
     ],
 )
-@pytest.mark.slow_after_first
 def test_first_phantom_scan_is_judged_against_imported_qa_baseline(
     tmp_path: Path, change: dict[str, float], status: str, lifecycle: str
 ) -> None:
@@ -88,8 +88,7 @@ def test_second_qa_history_import_adds_only_new_rows_and_updates_baseline(tmp_pa
     assert load_twin_log(tmp_path / "out", "siemens-1").head_hash == before
 
 
-@pytest.mark.parametrize(("own_scans", "is_imported"), [(1, True), (3, False)])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(("own_scans", "is_imported"), [(1, True), slow(3, False)])
 def test_qa_history_import_replaces_existing_baseline_only_if_incomplete(
     tmp_path: Path, own_scans: int, is_imported: bool
 ) -> None:
@@ -124,17 +123,16 @@ def test_imported_qa_spreadsheet_is_split_by_scanner_and_protocol(tmp_path: Path
     ("row", "message"),
     [
         ("1/2/2024,0,6,", "date"),
-        ("45300,0,6,", "date"),
-        ("2024-01-01 7.30,0,6,", "time"),
-        ("2024-01-01 0.3125,0,6,", "time"),
-        ("2099-01-01,0,6,", "future"),
-        ("2024-01-01,0,0,", "noise_hu"),
-        ("2024-01-01,0,,", "noise_hu"),
-        ("2024-01-01,TRUE,6,", "water_hu"),
-        ("2024-01-01,,,oil", "service"),
+        slow("45300,0,6,", "date"),
+        slow("2024-01-01 7.30,0,6,", "time"),
+        slow("2024-01-01 0.3125,0,6,", "time"),
+        slow("2099-01-01,0,6,", "future"),
+        slow("2024-01-01,0,0,", "noise_hu"),
+        slow("2024-01-01,0,,", "noise_hu"),
+        slow("2024-01-01,TRUE,6,", "water_hu"),
+        slow("2024-01-01,,,oil", "service"),
     ],
 )
-@pytest.mark.slow_after_first
 def test_invalid_qa_history_row_is_reported_by_line_and_nothing_is_imported(
     tmp_path: Path, row: str, message: str
 ) -> None:

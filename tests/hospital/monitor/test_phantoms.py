@@ -21,6 +21,7 @@ from p2pftl.scanner.qa import water_phantom
 from p2pftl.scanner.qa.lifecycle import compute_device_quality
 from p2pftl.scanner.state.log import DeviceLog, load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX, format_device_history
+from tests.support.cases import slow
 from tests.support.data.ct_file import SECRET, text
 from tests.support.data.hospital import make_enhanced, save
 from tests.support.data.wording import has_parts
@@ -85,9 +86,8 @@ def test_qa_results_are_independent_of_phantom_file_order_within_batch(
 
 @pytest.mark.parametrize(
     ("second", "state", "status"),
-    [(0.0, "active", "pass"), (4.0, "quarantined", "fail"), (None, "warn", "warn")],
+    [(0.0, "active", "pass"), slow(4.0, "quarantined", "fail"), slow(None, "warn", "warn")],
 )
-@pytest.mark.slow_after_first
 def test_same_day_repeat_phantom_scan_confirms_or_clears_alarm(
     tmp_path: Path, second: float | None, state: str, status: str
 ) -> None:
@@ -211,8 +211,7 @@ def test_pending_phantom_scan_is_evaluated_after_restart(tmp_path: Path) -> None
     assert took(tmp_path / "out", [], at(0.4)).get("qa.status") == "pass"
 
 
-@pytest.mark.parametrize(("second", "status"), [(0.0, "pass"), (4.0, "fail")])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(("second", "status"), [(0.0, "pass"), slow(4.0, "fail")])
 def test_phantom_file_check_uses_repeat_scan_to_confirm_or_clear_warning(
     tmp_path: Path, second: float, status: str
 ) -> None:

@@ -21,6 +21,7 @@ from p2pftl.hospital.monitor.watch import (
 )
 from p2pftl.scanner.state.log import load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
+from tests.support.cases import slow
 from tests.support.data.ct_file import SECRET, encode
 from tests.support.scanner.ct_headers import drop, event, image, report, save
 from tests.support.waiting import PATIENCE
@@ -342,8 +343,7 @@ def watching(tmp_path: Path) -> subprocess.Popen[str]:
     return process
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("number", [signal.SIGINT, slow(signal.SIGTERM)])
 def test_watcher_exits_cleanly_and_prints_totals_on_sigint_or_sigterm(
     tmp_path: Path, number: int
 ) -> None:
@@ -361,9 +361,7 @@ def test_watcher_exits_cleanly_and_prints_totals_on_sigint_or_sigterm(
     ]
 
 
-@pytest.mark.parametrize(
-    "moments", [[0.15], pytest.param([0.05, 0.15, 0.3], marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("moments", [[0.15], slow([0.05, 0.15, 0.3])])
 @pytest.mark.slow
 def test_watcher_counts_each_file_once_after_sigkill_and_restart(
     tmp_path: Path, moments: list[float]
@@ -428,7 +426,7 @@ for n in range(int(sys.argv[2])):
 """
 
 
-@pytest.mark.parametrize("count", [200, pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [200, slow(1000)])
 @pytest.mark.slow
 def test_watcher_counts_concurrently_written_files_exactly_once(
     count: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]

@@ -15,6 +15,7 @@ from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.hospital.pacs.models import get_serving_model, pin_model, roll_back_model
 from p2pftl.reporting.results import chance
+from tests.support.cases import slow
 from tests.support.hospital.answering import (
     TWIN,
     LoggedStore,
@@ -140,8 +141,7 @@ def test_model_is_reevaluated_for_deployment_with_more_validation_patients(
     assert logged_store.offer(perfect)
 
 
-@pytest.mark.parametrize("is_offered_again", [True, False])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("is_offered_again", [True, slow(False)])
 def test_pinned_model_stops_serving_when_validation_shows_chance_level(
     logged_store: LoggedStore, perfect: Trained, tmp_path: Path, is_offered_again: bool
 ) -> None:

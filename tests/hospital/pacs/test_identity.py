@@ -23,6 +23,7 @@ from p2pftl.hospital.pacs.training_data import select_series
 from p2pftl.hospital.privacy.patients import assign_patient_numbers
 from p2pftl.hospital.received import list_received_studies, use_received_studies
 from p2pftl.hospital.site_plan import load_site_scenario
+from tests.support.cases import keep_fast, slow
 from tests.support.cli.app import app
 from tests.support.hospital.label_tables import write_table
 from tests.support.hospital.pacs_studies import (
@@ -124,9 +125,8 @@ def test_label_for_ambiguous_patient_id_requires_issuer(
     assert [*map(by_patient.get, list_patients(bench))] == labels
 
 
-@pytest.mark.parametrize("right", CORRECTIONS)
-@pytest.mark.parametrize("state", ["not filed", "not made", "queued", "sent"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("right", keep_fast(CORRECTIONS, {"PatientID": "RIGHT"}))
+@pytest.mark.parametrize("state", ["not filed", slow("not made"), slow("queued"), slow("sent")])
 def test_prediction_uses_corrected_patient_identity_after_study_is_resent(
     bench: Bench, right: dict[str, Any], state: str
 ) -> None:
@@ -149,9 +149,8 @@ def test_prediction_uses_corrected_patient_identity_after_study_is_resent(
     assert {dcmread(file).PatientID for file in list_files(store.studies)} == {patient}
 
 
-@pytest.mark.parametrize("right", CORRECTIONS)
-@pytest.mark.parametrize("is_filed", [True, False])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("right", keep_fast(CORRECTIONS, {"PatientID": "RIGHT"}))
+@pytest.mark.parametrize("is_filed", [True, slow(False)])
 def test_predictions_are_withheld_while_patient_identity_correction_is_partial(
     bench: Bench, right: dict[str, Any], is_filed: bool
 ) -> None:

@@ -23,6 +23,7 @@ from p2pftl.hospital.pacs.intake.outcomes import MAX_LINES
 from p2pftl.hospital.pacs.receiver.receive import Association
 from p2pftl.hospital.pacs.settings import ScannerRule
 from p2pftl.scanner.state.text_view import load_twin_log
+from tests.support.cases import slow
 from tests.support.hospital.pacs_studies import (
     ANSWERS,
     PATIENT,
@@ -203,9 +204,9 @@ def test_identifiable_originals_expire_after_7_days_including_late_slices(bench:
 
 
 @pytest.mark.parametrize(
-    ("state", "kept"), [("expired", 6), ("refused", 6), ("failed", 6), ("void", 6), ("sent", 0)]
+    ("state", "kept"),
+    [("expired", 6), slow("refused", 6), slow("failed", 6), slow("void", 6), slow("sent", 0)],
 )
-@pytest.mark.slow_after_first
 def test_resent_series_is_eligible_for_prediction_unless_already_delivered(
     tmp_path: Path, state: str, kept: int
 ) -> None:
@@ -267,9 +268,8 @@ def test_series_interrupted_by_full_disk_is_marked_incomplete(
     assert bench.work() == [("incomplete", 3)]
 
 
-@pytest.mark.parametrize("step", ["fsync", "replace"])
-@pytest.mark.parametrize("survived", [0, 2, 3, 5])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("step", ["fsync", slow("replace")])
+@pytest.mark.parametrize("survived", [0, slow(2), slow(3), slow(5)])
 def test_dicom_intake_recovers_from_write_failure_without_loss_or_duplicates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, survived: int
 ) -> None:
@@ -330,7 +330,7 @@ def test_series_selection_uses_headers_from_before_deidentification(tmp_path: Pa
         assert bench.work() == [("unselected", 6), ("unselected", 6), *WHOLE]
 
 
-@pytest.mark.parametrize("kind", ["rtstruct", pytest.param("seg", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ["rtstruct", slow("seg")])
 def test_dicom_intake_links_masks_to_series_and_ignores_own_predictions(
     tmp_path: Path, kind: str
 ) -> None:

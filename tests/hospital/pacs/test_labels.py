@@ -14,6 +14,7 @@ from p2pftl.hospital.pacs.training_data import (
     make_source_for_stored_studies,
     select_series,
 )
+from tests.support.cases import slow
 from tests.support.hospital.label_tables import write_table
 from tests.support.hospital.pacs_studies import (
     PATIENT,
@@ -86,10 +87,9 @@ def test_label_is_ignored_when_accession_number_matches_multiple_patients(tmp_pa
 
 @pytest.mark.parametrize(
     ("column", "unit", "bags"),
-    [("SeriesInstanceUID", "series", 3), ("StudyInstanceUID", "study", 2),
-     ("AccessionNumber", "patient", 1), ("PatientID", "patient", 1)],
+    [("SeriesInstanceUID", "series", 3), slow("StudyInstanceUID", "study", 2),
+     slow("AccessionNumber", "patient", 1), slow("PatientID", "patient", 1)],
 )  # fmt: skip
-@pytest.mark.slow_after_first
 def test_series_sharing_label_row_form_one_multiple_instance_bag(
     tmp_path: Path, column: str, unit: str, bags: int
 ) -> None:

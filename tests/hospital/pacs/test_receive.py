@@ -21,6 +21,7 @@ from p2pftl.hospital.connections import MAX_WAITING_CONNECTIONS
 from p2pftl.hospital.pacs.intake.service import check_writable
 from p2pftl.hospital.pacs.receiver import receive
 from p2pftl.hospital.pacs.receiver.receive import VERIFICATION, Association, DicomReceiver, Refusal
+from tests.support.cases import slow
 from tests.support.data.ct_file import PIXELS, SECRET, encode, text, uid
 from tests.support.floods import count_open, flood
 from tests.support.hospital.pacs_studies import send as send_objects
@@ -255,13 +256,12 @@ def test_dicom_receiver_stores_large_objects_one_at_a_time(monkeypatch: pytest.M
     ("greeting", "limit"),
     [
         (b"", MAX_WAITING_CONNECTIONS),
-        (b"\x01\x00\x00\x00\x01\x00" + bytes(100), MAX_WAITING_CONNECTIONS),
-        (b"\x01\x00\x00\x01\x00\x00" + bytes(40_000), receive.MAX_OPEN_REQUESTS),
-        (b"\x01\x00\xff\xff\xff\xff", 0),
+        slow(b"\x01\x00\x00\x00\x01\x00" + bytes(100), MAX_WAITING_CONNECTIONS),
+        slow(b"\x01\x00\x00\x01\x00\x00" + bytes(40_000), receive.MAX_OPEN_REQUESTS),
+        slow(b"\x01\x00\xff\xff\xff\xff", 0),
     ],
     ids=["silent", "half a request", "half a long request", "a request of 4 GB"],
 )
-@pytest.mark.slow_after_first
 def test_dicom_receiver_stays_available_under_flood_of_incomplete_requests(
     greeting: bytes, limit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,7 @@ from p2pftl.hospital.pacs.training_data import (
     make_source_for_stored_studies,
     select_series,
 )
+from tests.support.cases import slow
 from tests.support.data.ct_volume import make_volume, write_rtstruct, write_seg
 from tests.support.data.imports import list_patient_folders
 from tests.support.hospital.pacs_studies import TWIN, encode, make_series, open_bench
@@ -71,17 +72,17 @@ def count_slices(source: Any, samples: Any) -> dict[str, int]:
             False,
             {"liver": 1},
         ),
-        (
+        slow(
             [Mask("liver", [0], 1), Mask("liver", [1, 2], 2, True), Mask("GTV", [3], 2, True)],
             True,
             {"liver": 1, "tumour": 1},
         ),
-        (
+        slow(
             [Mask("Liver", [0], 3), Mask("liver", [1, 2], 1), Mask("GTV", [4, 5], 2)],
             False,
             {"liver": 1, "tumour": 2},
         ),
-        (
+        slow(
             [Mask("GTV 1", [0, 1], 1), Mask("GTV 2", [4, 5], 2), Mask("GTV 1", [2], 3)],
             False,
             {"tumour": 3},
@@ -89,8 +90,9 @@ def count_slices(source: Any, samples: Any) -> dict[str, int]:
     ],
     ids=["program", "program if asked", "correction that came first", "two lesions"],
 )
-@pytest.mark.parametrize("kinds", [["rtstruct"], ["seg"], ["seg", "rtstruct"]], ids="+".join)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "kinds", [["rtstruct"], slow(["seg"]), slow(["seg", "rtstruct"])], ids="+".join
+)
 @pytest.mark.nightly_after_first
 def test_multiple_masks_are_merged_identically_from_folder_and_pacs(
     tmp_path: Path, masks: list[Mask], automatic_masks: bool, slices: Any, kinds: list[str]

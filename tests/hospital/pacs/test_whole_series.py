@@ -10,6 +10,7 @@ from pydicom.dataset import Dataset
 
 from p2pftl.hospital.pacs.receiver.receive import Association
 from p2pftl.hospital.pacs.training_data import select_series
+from tests.support.cases import slow
 from tests.support.data.hospital import make_enhanced
 from tests.support.hospital.pacs_studies import (
     ANSWERS,
@@ -71,9 +72,8 @@ def test_planning_slice_of_bolus_monitoring_series_is_excluded(tmp_path: Path) -
         assert bench.work() == [("monitoring", 1), ("monitoring", 2), ("complete", 1)]
 
 
-@pytest.mark.parametrize("end", ["killed", "killed after filing", "stopped"])
-@pytest.mark.parametrize("arrived", [3, 6])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("end", ["killed", slow("killed after filing"), slow("stopped")])
+@pytest.mark.parametrize("arrived", [3, slow(6)])
 def test_series_interrupted_by_shutdown_is_excluded_from_training_until_resent(
     tmp_path: Path, end: str, arrived: int
 ) -> None:

@@ -46,6 +46,7 @@ from p2pftl.learning.privacy.settings import group_privacy_units
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.plan import build_plan_from_federation
 from p2pftl.scenario.schema import Scenario
+from tests.support.cases import keep_fast, slow
 from tests.support.dirty_cohorts import (
     FAULTS,
     LAYOUTS,
@@ -330,8 +331,9 @@ def test_cohort_that_needs_a_decision_across_patients_is_refused(
         Bench(tmp_path, "picture table").load(make_scans(1) + make_scans(PERSON, [fault]), mode)
 
 
-@pytest.mark.parametrize("layout", [one for one in LAYOUTS if one != "archive"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "layout", keep_fast([one for one in LAYOUTS if one != "archive"], "picture table")
+)
 def test_files_overwritten_after_the_seal_count_as_removed(tmp_path: Path, layout: str) -> None:
     changes = [*OVERWRITES]
     if not layout.startswith("dicom"):  # only DICOM files hold an ID
@@ -437,11 +439,17 @@ def add_column(table: bytes, name: bytes, cells: Sequence[bytes]) -> bytes:
     return b"\n".join(map(b",".join, pairs))
 
 
-@pytest.mark.parametrize("mode", ["unsealed", "simulated"])
+@pytest.mark.parametrize("mode", ["unsealed", slow("simulated")])
 @pytest.mark.parametrize(
-    "layout", ["picture table", "dicom table", "dicom boxes", "labelled volumes", "masked volumes"]
+    "layout",
+    [
+        "picture table",
+        slow("dicom table"),
+        slow("dicom boxes"),
+        slow("labelled volumes"),
+        slow("masked volumes"),
+    ],
 )
-@pytest.mark.slow_after_first
 def test_paired_stray_quotes_that_hide_a_line_are_refused(
     tmp_path: Path, layout: str, mode: str
 ) -> None:
@@ -457,8 +465,7 @@ def add_first_line(table: bytes, patient: bytes) -> bytes:
     return b"\n".join([header, first.replace("ü1".encode(), patient), first, *rest])
 
 
-@pytest.mark.parametrize("layout", ["picture table", "dicom table", "masked volumes"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("layout", ["picture table", slow("dicom table"), slow("masked volumes")])
 def test_table_edit_after_the_seal_changes_no_other_patient(tmp_path: Path, layout: str) -> None:
     bench = Bench(tmp_path, layout)
     scans = [replace(one, patient=f"id{k}") for k in range(1, 6) for one in make_scans(k)]

@@ -28,6 +28,7 @@ from p2pftl.hospital.privacy.shared_profile import (
     share_profile,
 )
 from p2pftl.hospital.site_plan import read_site_data
+from tests.support.cases import slow
 from tests.support.hospital.consent_steps import agree, make, read_consent
 from tests.support.hospital.nodes import Sites, init_sites, write_pictures
 
@@ -109,9 +110,13 @@ def make_desk(sites_folder: Path, limits: dict[str, Any], **changes: Any) -> Non
 
 @pytest.mark.parametrize(
     ("limits", "epsilon"),
-    [({}, None), ({"share_profile": False}, None), ({}, 3), ({"allow_non_private": False}, 3)],
+    [
+        ({}, None),
+        slow({"share_profile": False}, None),
+        slow({}, 3),
+        slow({"allow_non_private": False}, 3),
+    ],
 )
-@pytest.mark.slow_after_first
 def test_data_profile_is_shared_only_when_site_allows_and_dp_is_off(
     tmp_path: Path, limits: dict[str, Any], epsilon: int | None
 ) -> None:

@@ -24,6 +24,7 @@ from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.site import Site, open_site
 from p2pftl.hospital.pacs.intake.rejection import delete_rejected_objects
 from p2pftl.hospital.privacy.budget import describe_budget
+from tests.support.cases import slow
 from tests.support.hospital.consent_steps import agree
 from tests.support.hospital.federations import (
     list_events,
@@ -207,8 +208,7 @@ def test_backup_refuses_existing_or_inner_folder(site: Site, target: str, code: 
     assert read_error(p2pftl(site.folder.parent, "site", "backup", target)).startswith(code)
 
 
-@pytest.mark.parametrize("is_new_machine", [False, True])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("is_new_machine", [False, slow(True)])
 def test_restore_brings_back_no_removed_member_or_declined_experiment(
     tmp_path: Path, is_new_machine: bool
 ) -> None:

@@ -40,6 +40,7 @@ from p2pftl.hospital.privacy.twin_ledger import PrivacyCharge, TrainingPatients,
 from p2pftl.hospital.received import list_received_studies, use_received_studies
 from p2pftl.hospital.site_alerts import list_alerts
 from p2pftl.hospital.site_plan import load_site_scenario
+from tests.support.cases import keep_fast
 from tests.support.dirty_cohorts import BLANK, Scan, make_scans
 from tests.support.hospital.label_tables import write_table
 from tests.support.hospital.pacs_studies import TWIN, make_series, open_bench
@@ -88,8 +89,7 @@ def make_labelled_series(case: str) -> list[tuple[list[Dataset], str]]:
     return labelled
 
 
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize("case", EXTRA_SERIES)
+@pytest.mark.parametrize("case", keep_fast(EXTRA_SERIES, "long study"))
 def test_removing_any_patient_changes_dp_statistics_by_at_most_the_sensitivity(
     tmp_path: Path, case: str
 ) -> None:

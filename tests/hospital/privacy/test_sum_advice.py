@@ -20,6 +20,7 @@ from p2pftl.hospital.node.sum_waiting import (
     StatisticsSharingProgress,
     get_secure_sum_wait_status,
 )
+from tests.support.cases import slow
 from tests.support.hospital.nodes import Sites
 
 NAMES = "north", "south", "east", "west"
@@ -91,8 +92,7 @@ def test_aggregation_status_shows_whether_absent_site_has_approved_its_cohort(
     assert "east (absent), west (absent, but has sealed" in advice
 
 
-@pytest.mark.parametrize("state", ["alone", "waiting", "idle"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("state", ["alone", slow("waiting"), slow("idle")])
 def test_disconnected_site_reports_waiting_without_claiming_zero_privacy_cost(
     tmp_path: Path, state: TwinState
 ) -> None:

@@ -17,6 +17,7 @@ from p2pftl.hospital.monitor.phantom_slices import OTHER, UNIFORM
 from p2pftl.hospital.qa.phantom_ranges import ACR_MODULE_1, CTP404
 from p2pftl.scanner.qa.water_phantom import measure_water_phantom
 from p2pftl.scanner.state.text_view import load_twin_log
+from tests.support.cases import keep_fast, slow
 from tests.support.cli.twin_commands import run_twin_command
 from tests.support.data.wording import has_parts
 from tests.support.scanner.drawn_phantoms import ACR_INSERTS, BONE_INSERTS, CTP404_INSERTS, Drawing
@@ -33,8 +34,7 @@ SCENES: dict[str, Draw] = {
 }
 
 
-@pytest.mark.parametrize("scene", SCENES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("scene", keep_fast(SCENES, "couch"))
 def test_water_phantom_measurement_is_unaffected_by_adjacent_objects(scene: str) -> None:
     drawing = SCENES[scene](Drawing(224, 330, (-22, -15)))
     found = analyse_phantom_image(drawing.scan(offset=3), drawing.pixel_mm)
@@ -48,11 +48,11 @@ def test_water_phantom_measurement_is_unaffected_by_adjacent_objects(scene: str)
     assert values["mtf50"] == pytest.approx(alone.mtf50, rel=0.03)
 
 
-@pytest.mark.parametrize("padding", [-1024, -1000, 0, None])
+@pytest.mark.parametrize("padding", [-1024, slow(-1000), slow(0), slow(None)])
 @pytest.mark.parametrize(
-    ("fov", "centre", "air"), [(250, 0, True), (220, 25, True), (180, 0, False), (130, 0, False)]
+    ("fov", "centre", "air"),
+    [(250, 0, True), slow(220, 25, True), slow(180, 0, False), slow(130, 0, False)],
 )
-@pytest.mark.slow_after_first
 def test_phantom_analysis_does_not_mistake_padding_for_air_or_phantom_edge(
     fov: int, centre: int, air: bool, padding: int | None
 ) -> None:

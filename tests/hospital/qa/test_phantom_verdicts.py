@@ -16,6 +16,7 @@ from p2pftl.hospital.monitor.phantoms import PhantomCheck
 from p2pftl.hospital.monitor.watch import watch_folder
 from p2pftl.scanner.state.exam_doses import read_exam_doses
 from p2pftl.scanner.state.text_view import load_twin_log
+from tests.support.cases import slow
 from tests.support.scanner.drawn_phantoms import Drawing
 from tests.support.scanner.phantom_files import took
 
@@ -38,17 +39,16 @@ def check_series(folder: Path, slices: Sequence[Drawing], **header: Any) -> dict
     ("shell_hu", "core_mm", "core_hu", "fov"),
     [
         (0, 90, 90, 250),  # ACR module 2
-        (0, 90, 55, 250),  # at a low voltage
-        (22, 90, 112, 250),  # its shell at a low voltage
-        (0, 90, 20, 250),  # partly in module 3
-        (0, 94, 82, 250),
-        (0, 80, 90, 250),
-        (0, 90, 90, 195),
-        (50, 75, 50, 250),  # CatPhan CTP515 in a casing of the same density
-        (100, 75, 50, 175),  # its casing is cut off
+        slow(0, 90, 55, 250),  # at a low voltage
+        slow(22, 90, 112, 250),  # its shell at a low voltage
+        slow(0, 90, 20, 250),  # partly in module 3
+        slow(0, 94, 82, 250),
+        slow(0, 80, 90, 250),
+        slow(0, 90, 90, 195),
+        slow(50, 75, 50, 250),  # CatPhan CTP515 in a casing of the same density
+        slow(100, 75, 50, 175),  # its casing is cut off
     ],
 )
-@pytest.mark.slow_after_first
 def test_phantom_qa_refuses_scan_of_low_contrast_module(
     tmp_path: Path, shell_hu: int, core_mm: int, core_hu: int, fov: int
 ) -> None:
@@ -78,9 +78,8 @@ def test_phantom_qa_refuses_uniform_slice_of_unknown_solid_phantom(tmp_path: Pat
         check_series(tmp_path, slices)
 
 
-@pytest.mark.parametrize("kvp", [80, 120])
-@pytest.mark.parametrize(("edge_hu", "centre_hu"), [(60, 0), (10, 70), (10, 0)])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("kvp", [80, slow(120)])
+@pytest.mark.parametrize(("edge_hu", "centre_hu"), [(60, 0), slow(10, 70), slow(10, 0)])
 def test_non_uniform_catphan_phantom_gives_qa_warning(
     tmp_path: Path, kvp: int, edge_hu: int, centre_hu: int
 ) -> None:

@@ -17,6 +17,7 @@ from p2pftl.hospital.readers.headers import (
 )
 from p2pftl.scanner.header_text import HashSalt, clean_model_name, clean_software_version
 from p2pftl.scanner.synthetic.dicom_write import VENDOR_PROFILES, DicomStudy, write_slice
+from tests.support.cases import slow
 from tests.support.data.ct_file import (
     BIG_ENDIAN,
     DEFLATED,
@@ -302,7 +303,7 @@ def test_unrecognised_scanner_software_version_is_pseudonymised(text: str) -> No
     )  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("attempts", [120, pytest.param(400, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("attempts", [120, slow(400)])
 def test_fuzzed_dicom_headers_are_parsed_or_rejected_without_leaking_text(
     attempts: int, tmp_path: Path
 ) -> None:

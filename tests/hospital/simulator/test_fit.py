@@ -19,6 +19,7 @@ from p2pftl.scanner.synthetic.acquisition import compute_mtf50
 from p2pftl.scanner.synthetic.dicom_write import DicomStudy, create_ct_slice
 from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import slow
 from tests.support.cli.twin_commands import run_twin_command
 from tests.support.scanner.drawn_phantoms import Drawing
 
@@ -104,13 +105,12 @@ def test_fitted_scanner_simulator_reproduces_noise_and_resolution_of_real_scan(
     ("drawing", "headers", "message"),
     [
         (Drawing(96).catphan(10), [{}], "water phantom"),
-        (Drawing(96, 140).water(), [{}], "rim"),
-        (Drawing(96).water(), [{}, {"KVP": 80}], "several"),
-        (Drawing(320).water(), [{"KVP": 150}], "kvp = 150"),
-        (Drawing(320).water(), [{}, {"XRayTubeCurrent": 20}], "tube loads"),
+        slow(Drawing(96, 140).water(), [{}], "rim"),
+        slow(Drawing(96).water(), [{}, {"KVP": 80}], "several"),
+        slow(Drawing(320).water(), [{"KVP": 150}], "kvp = 150"),
+        slow(Drawing(320).water(), [{}, {"XRayTubeCurrent": 20}], "tube loads"),
     ],
 )
-@pytest.mark.slow_after_first
 def test_scanner_simulator_fit_refuses_unsuitable_phantom_scan(
     tmp_path: Path, drawing: Drawing, headers: list[dict], message: str
 ) -> None:

@@ -25,6 +25,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.topology.incidents import Crash
 from p2pftl.twin import io
+from tests.support.cases import keep_fast
 from tests.support.textbook import read_inputs, run_scenario, write_textbook_scenario
 
 EXAMPLES = ["ditto:Ditto", "feddyn:FedDyn", "moon:Moon", "scaffold"]
@@ -55,8 +56,7 @@ def play_round(twin: Any) -> None:
     twin.finish_round(2.0, received=0)
 
 
-@pytest.mark.parametrize("algorithm", EXAMPLES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("algorithm", keep_fast(EXAMPLES, "ditto:Ditto"))
 def test_twin_with_stateful_algorithm_trains_same_model_after_crash_recovery(
     algorithm: str, tmp_path: Path
 ) -> None:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pftl.core.events import CloudMerged
+from tests.support.cases import keep_fast
 from tests.support.textbook import (
     LR,
     MOMENTUM,
@@ -150,8 +151,7 @@ CASES: dict[str, tuple[dict[str, Any], Callable[..., list[Weights]]]] = {
 }
 
 
-@pytest.mark.parametrize("case", CASES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("case", keep_fast(CASES, "scaffold"))
 def test_federated_algorithms_equal_reference_pytorch_loops_after_three_rounds(
     case: str, tmp_path: Path
 ) -> None:

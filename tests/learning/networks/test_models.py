@@ -14,6 +14,7 @@ from p2pftl.learning.networks.backbones import build_backbone
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
+from tests.support.cases import keep_fast, slow
 
 prepare_torch()
 BACKBONES: tuple[Backbone, ...] = (
@@ -24,6 +25,7 @@ BACKBONES: tuple[Backbone, ...] = (
 )
 
 
+COMPACT = ModelSpec("compact")
 PLAIN = tuple(ModelSpec(backbone) for backbone in BACKBONES)
 SPECS = (
     *PLAIN,
@@ -35,12 +37,11 @@ def called(spec: ModelSpec) -> str:
     return f"{spec.backbone}-{spec.embedding}"
 
 
-@pytest.fixture(scope="module", params=SPECS, ids=called)
+@pytest.fixture(scope="module", params=keep_fast(SPECS, COMPACT), ids=called)
 def model(request: pytest.FixtureRequest) -> FlatModule:
     return build_model(request.param, classes=3, seed=5)
 
 
-@pytest.mark.slow_after_first
 def test_parameter_vector_round_trip_returns_independent_copy(model: FlatModule) -> None:
     vector = np.random.default_rng(0).standard_normal(model.layout.size).astype(np.float32)
     vector.flags.writeable = False  # as Ray hands it out
@@ -51,7 +52,6 @@ def test_parameter_vector_round_trip_returns_independent_copy(model: FlatModule)
     assert np.array_equal(model.to_vector(), vector)
 
 
-@pytest.mark.slow_after_first
 def test_state_dict_tensors_match_their_slices_of_parameter_vector(
     model: FlatModule,
 ) -> None:
@@ -85,7 +85,6 @@ def test_convolution_weights_and_gradients_use_channels_last_format(
         assert parameter.grad.stride() == parameter.stride()
 
 
-@pytest.mark.slow_after_first
 def test_parameters_and_gradients_share_memory_with_flat_vectors(
     model: FlatModule,
 ) -> None:
@@ -111,20 +110,8 @@ def test_parameters_and_gradients_share_memory_with_flat_vectors(
     model.freeze()
 
 
-@pytest.mark.parametrize(
-    ("spec", "precision"),
-    [
-        pytest.param(
-            spec,
-            precision,
-            id=f"{called(spec)}-{precision}",
-            marks=pytest.mark.slow if precision == "bf16" and spec.backbone != "compact" else (),
-        )
-        for spec in SPECS
-        for precision in ("fp32", "bf16")
-    ],
-)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("precision", ["fp32", slow("bf16")])
+@pytest.mark.parametrize("spec", keep_fast(SPECS, COMPACT), ids=called)
 def test_split_forward_pass_equals_full_forward_pass_at_every_depth(
     spec: ModelSpec, precision: Precision
 ) -> None:
@@ -138,8 +125,7 @@ def test_split_forward_pass_equals_full_forward_pass_at_every_depth(
             ), depth
 
 
-@pytest.mark.parametrize("spec", PLAIN, ids=called)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("spec", keep_fast(PLAIN, COMPACT), ids=called)
 def test_flattened_network_output_matches_plain_pytorch_module(spec: ModelSpec) -> None:
     model = build_model(spec, 3, 5)
     start = model.to_vector()
@@ -153,8 +139,9 @@ def test_flattened_network_output_matches_plain_pytorch_module(spec: ModelSpec) 
         torch.testing.assert_close(model(images), plain.eval()(images), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.parametrize("backbone", ["squeezenet1_1", "mobilenet_v3_small", "resnet18"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "backbone", ["squeezenet1_1", slow("mobilenet_v3_small"), slow("resnet18")]
+)
 def test_torchvision_backbone_output_matches_original_model(backbone: Backbone) -> None:
     model, plain = build_model(ModelSpec(backbone), 3, 5), get_model(backbone, num_classes=3)
     plain.load_state_dict(model.module.state_dict())
@@ -187,8 +174,7 @@ def test_parameter_layout_marks_batch_norm_parameters_and_running_statistics(
         assert (kind == "statistic") == ("running" in name), name
 
 
-@pytest.mark.parametrize("backbone", BACKBONES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("backbone", keep_fast(BACKBONES, "compact"))
 def test_model_initialisation_is_independent_of_global_torch_rng(backbone: Backbone) -> None:
     spec = ModelSpec(backbone)
     first = build_model(spec, 2, 1).to_vector()

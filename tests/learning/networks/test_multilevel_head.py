@@ -15,6 +15,7 @@ from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.networks.backbones import BACKBONES
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.torch_setup import prepare_torch
+from tests.support.cases import keep_fast
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import uncached
 
@@ -33,8 +34,7 @@ def summarize_features(features: Tensor) -> np.ndarray:
     return mean / np.sqrt((mean**2).mean(1, keepdims=True) + 1e-6)
 
 
-@pytest.mark.parametrize("backbone", BACKBONES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("backbone", keep_fast(BACKBONES, "compact"))
 def test_multilevel_embedding_concatenates_pooled_outputs_of_all_layer_groups(
     backbone: str,
 ) -> None:
@@ -54,8 +54,7 @@ def test_multilevel_embedding_concatenates_pooled_outputs_of_all_layer_groups(
     )
 
 
-@pytest.mark.parametrize("backbone", BACKBONES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("backbone", keep_fast(BACKBONES, "compact"))
 def test_model_with_multilevel_head_loads_standard_backbone_weights(
     backbone: str, tmp_path: Path
 ) -> None:

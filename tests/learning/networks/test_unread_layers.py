@@ -16,6 +16,7 @@ from p2pftl.learning.tasks.encoder.masked_images import build_reconstruction_net
 from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.transfer import FedBN, FedPer, Full, LastBlocks, SharedBlocks, Transfer
 from tests.support import hub
+from tests.support.cases import slow
 
 IMAGES = torch.rand(3, 1, hub.SIDE, hub.SIDE, generator=torch.Generator().manual_seed(0))
 
@@ -41,7 +42,7 @@ def list_dead_tensors(network: FlatModule) -> list[str]:
         LastBlocks(),
         LastBlocks(7),  # all groups, including the stem
         SharedBlocks(),
-        pytest.param(Lora(), marks=pytest.mark.slow),
+        slow(Lora()),
     ],
     ids=str,
 )

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from p2pftl.learning.privacy.accounting import RENYI_ORDERS, compute_epsilon, find_noise_multiplier
+from tests.support.cases import slow
 
 SETTINGS = (
     (0.6, 100, 1e-5), (0.8, 1000, 1e-6), (1, 1, 1e-5), (1, 200, 1e-5), (1.1, 10000, 1e-5),
@@ -51,8 +52,7 @@ def integrate_epsilon(rate: float, noise: float, steps: int, delta: float) -> fl
     return float(min(epsilons + np.log1p(-1 / RENYI_ORDERS)))
 
 
-@pytest.mark.parametrize("rate", [0.01, 0.001, 0.05, 0.25, 1])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("rate", [0.01, slow(0.001), slow(0.05), slow(0.25), slow(1)])
 def test_epsilon_matches_dp_accounting_library_and_numerical_integration(rate: float) -> None:
     for setting, theirs in zip(SETTINGS, GOLDEN[rate], strict=True):
         epsilon = compute_epsilon(rate, *setting)

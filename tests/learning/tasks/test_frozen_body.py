@@ -21,6 +21,7 @@ from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.tasks.network_learner import NetworkLearner, list_learner_fields
 from p2pftl.learning.tasks.regression.policy import Regression
 from p2pftl.learning.transfer import Head
+from tests.support.cases import slow
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import flatten_module
 
@@ -46,8 +47,9 @@ def build_regression(backbone: Backbone, settings: FeatureCache) -> NetworkLearn
     return NetworkLearner(**list_learner_fields(Regression(0.0, 1.0), setup))
 
 
-@pytest.mark.parametrize("backbone", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "backbone", ["compact", slow("squeezenet1_1_linear"), slow("mobilenet_v3_small")]
+)
 def test_regression_feature_cache_computes_images_once_with_identical_results(
     backbone: Backbone,
 ) -> None:

@@ -18,6 +18,7 @@ from p2pftl.topology.incidents import Crash
 from p2pftl.topology.topologies import Ring
 from p2pftl.twin.cloud_interfaces import Coordinator
 from p2pftl.twin.settings import CloudSettings
+from tests.support.cases import keep_fast, slow
 from tests.support.policies.opposed import Opposed, coordinated, group, rounds
 from tests.support.toys import simulate, toy
 
@@ -83,10 +84,13 @@ def test_cosine_similarity_of_updates_is_scale_invariant() -> None:
 
 @pytest.mark.parametrize(
     "limits",
-    [{}, {"eps1": 0.4, "eps2": 1.0, "gamma": 0.0}, {"eps1": 0.4, "eps2": 1.0, "gamma": 0.5}],
+    [
+        {},
+        slow({"eps1": 0.4, "eps2": 1.0, "gamma": 0.0}),
+        slow({"eps1": 0.4, "eps2": 1.0, "gamma": 0.5}),
+    ],
     ids=repr,
 )
-@pytest.mark.slow_after_first
 def test_clustered_fl_recovers_two_groups_with_opposite_labels(limits: dict[str, float]) -> None:
     policy = ClusteredFL(after=3, **limits)  # type: ignore[arg-type]
     found = [rounds(policy, opposed(seed), 12)[0].groups for seed in range(3)]
@@ -101,8 +105,7 @@ def test_clustered_fl_beats_fedavg_on_groups_with_opposite_labels() -> None:
     assert np.mean([tasks[name].right(averaged[name]) for name in NAMES]) < 0.65
 
 
-@pytest.mark.parametrize("seed", range(5))
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("seed", keep_fast(range(5), 0))
 def test_clustered_fl_on_iid_data_never_splits_and_equals_fedavg(
     seed: int,
 ) -> None:

@@ -29,6 +29,7 @@ from p2pftl.twin.cloud_interfaces import Upload
 from p2pftl.twin.messaging import make_round_header_template
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.twin import Twin
+from tests.support.cases import keep_fast, slow
 from tests.support.history import check_history
 from tests.support.toys import Outcome, Pull, Toy, simulate, toy
 
@@ -106,14 +107,13 @@ def find_end(outcome: Outcome, names: Iterable[str]) -> float:
     "policy",
     [
         topologies.Ring(8),
-        topologies.Line(2),
-        topologies.Star(5),
-        topologies.Complete(5),
-        topologies.Grid(3, 3),
+        slow(topologies.Line(2)),
+        slow(topologies.Star(5)),
+        slow(topologies.Complete(5)),
+        slow(topologies.Grid(3, 3)),
     ],
     ids=lambda policy: type(policy).__name__,
 )
-@pytest.mark.slow_after_first
 def test_tree_aggregation_matches_fedavg_with_predicted_message_count(
     policy: Any, tmp_path: Path
 ) -> None:
@@ -176,13 +176,12 @@ def test_tree_aggregation_finishes_when_partial_sum_of_child_is_rejected(tmp_pat
     assert find_end(outcome, others) < (tree.LAST_ATTEMPT + 2) * DEADLINE
 
 
-@pytest.mark.parametrize("dead", ["root", "relay", "leaf"])
+@pytest.mark.parametrize("dead", ["root", slow("relay"), slow("leaf")])
 @pytest.mark.parametrize(
     "moments",
-    [range(0, 16, 5), pytest.param(range(24), marks=pytest.mark.slow)],
+    [range(0, 16, 5), slow(range(24))],
     ids=["some", "all"],
 )
-@pytest.mark.slow_after_first
 def test_tree_aggregation_recovers_from_node_failure_after_one_timeout(
     dead: str, moments: range, tmp_path: Path
 ) -> None:
@@ -203,16 +202,14 @@ def test_tree_aggregation_recovers_from_node_failure_after_one_timeout(
     assert found.keys() == {7, 8}
 
 
-@pytest.mark.parametrize("at", np.arange(0.6, 1.4, 0.1).round(1))
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("at", keep_fast([0.6, 0.7, 0.8, 0.9, 1.0, 1.1, 1.2, 1.3], 0.6))
 def test_tree_aggregation_counts_twin_restarted_mid_round_once(at: float, tmp_path: Path) -> None:
-    slow = {"ct-08": 0.3}  # so that the sweep is still under way
-    run = make_run(topologies.Grid(2, 4), incidents=[Crash("ct-02", at, 0.1)], speeds=slow)
+    speeds = {"ct-08": 0.3}  # so that the sweep is still under way
+    run = make_run(topologies.Grid(2, 4), incidents=[Crash("ct-02", at, 0.1)], speeds=speeds)
     assert_one_model(simulate(run, tmp_path), run.names, average_starts(run.names))
 
 
-@pytest.mark.parametrize("back", [40.0, 40.3, 40.6, 40.9, 41.2])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("back", [40.0, slow(40.3), slow(40.6), slow(40.9), slow(41.2)])
 def test_tree_aggregation_excludes_stale_model_of_returning_twin(
     back: float, tmp_path: Path
 ) -> None:

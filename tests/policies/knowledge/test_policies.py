@@ -26,6 +26,7 @@ from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Phase
 from p2pftl.policies.knowledge.distil import Distil
 from p2pftl.policies.knowledge.mutual import Mutual
+from tests.support.cases import slow
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import build_student
 
@@ -266,8 +267,7 @@ def apart(model: FlatModule, student: Vector, teacher: Vector) -> float:
     return float(compute_kl_loss(compute_logits(model, teacher), compute_logits(model, student)))
 
 
-@pytest.mark.parametrize("policy", [Distil(), Distil(weight=2, temperature=1)], ids=repr)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("policy", [Distil(), slow(Distil(weight=2, temperature=1))], ids=repr)
 def test_distillation_reduces_kl_to_teacher_more_than_local_training(
     policy: DistillationPolicy, pair: tuple[FlatModule, FlatModule]
 ) -> None:

@@ -12,6 +12,7 @@ from p2pftl.scanner.qa import verdicts as qa
 from p2pftl.scanner.qa.charts import ChartPolicy, ControlCharts, PhantomBaseline
 from p2pftl.scanner.qa.protocol import PhantomReading
 from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy, assess_phantom_reading
+from tests.support.cases import slow
 
 POLICY = ChartPolicy()
 BASE = PhantomBaseline(0.0, 5.7, 20)
@@ -45,7 +46,7 @@ def still(_):
 
 @pytest.mark.parametrize(
     ("threshold", "share"),
-    [(5.0, 0.18), (6.0, 0.08), pytest.param(7.0, 0.03, marks=pytest.mark.slow)],
+    [(5.0, 0.18), (6.0, 0.08), slow(7.0, 0.03)],
 )
 @pytest.mark.slow
 def test_cusum_false_alarm_rate_matches_documented_value(threshold, share):

@@ -23,6 +23,7 @@ from p2pftl.scanner.qa.water_phantom import (
 from p2pftl.scanner.simulator.phantom_sampling import sample_phantom_reading
 from p2pftl.scanner.synthetic.acquisition import compute_mean_nps_frequency, compute_mtf50
 from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
+from tests.support.cases import slow
 
 DAILY = PhantomProtocol(size=256)  # the reference protocol
 FINE = PhantomProtocol()  # the daily phantom: what frequencies and rings need
@@ -114,9 +115,8 @@ def test_tube_output_loss_of_20_percent_passes_daily_qa_limit():
 
 @pytest.mark.parametrize(
     ("condition", "protocol"),
-    [(HardwareCondition(output=0.5), DAILY), (NO_FAULTS, PhantomProtocol(mas=100, size=256))],
+    [(HardwareCondition(output=0.5), DAILY), slow(NO_FAULTS, PhantomProtocol(mas=100, size=256))],
 )
-@pytest.mark.slow_after_first
 def test_halved_tube_output_or_dose_fails_qa_on_noise(condition, protocol):
     mean, _ = summarize_phantoms(condition, protocol)
     assert mean.sd / summarize_phantoms()[0].sd == pytest.approx(1.414, abs=0.04)
@@ -126,9 +126,13 @@ def test_halved_tube_output_or_dose_fails_qa_on_noise(condition, protocol):
 
 @pytest.mark.parametrize(
     ("kernel", "ratio", "frequency"),
-    [("bone", 3.96, 0.550), ("lung", 4.89, 0.501), ("soft", 0.65, 0.276), ("standard", 1.0, 0.350)],
+    [
+        ("bone", 3.96, 0.550),
+        slow("lung", 4.89, 0.501),
+        slow("soft", 0.65, 0.276),
+        slow("standard", 1.0, 0.350),
+    ],
 )
-@pytest.mark.slow_after_first
 def test_reconstruction_kernel_sets_phantom_noise_spectrum_and_resolution(kernel, ratio, frequency):
     mean, _ = summarize_phantoms(protocol=PhantomProtocol(kernel=kernel), images=8)
     assert mean.sd / summarize_phantoms(protocol=FINE, images=8)[0].sd == pytest.approx(
@@ -140,9 +144,7 @@ def test_reconstruction_kernel_sets_phantom_noise_spectrum_and_resolution(kernel
     assert mean.mean == pytest.approx(-0.4 if kernel == "soft" else 0, abs=0.3)
 
 
-@pytest.mark.parametrize(
-    ("thick", "sd"), [(1.5, 10.3), pytest.param(3.0, 7.42, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize(("thick", "sd"), [(1.5, 10.3), slow(3.0, 7.42)])
 @pytest.mark.slow
 def test_phantom_noise_scales_with_inverse_square_root_of_slice_thickness(thick, sd):
     mean, _ = summarize_phantoms(protocol=PhantomProtocol(slice_mm=thick, size=256))
@@ -154,8 +156,8 @@ def test_phantom_noise_scales_with_inverse_square_root_of_slice_thickness(thick,
     ("kvp", "sd"),
     [
         (80, 10.6),
-        pytest.param(100, 7.33, marks=pytest.mark.slow),
-        pytest.param(140, 4.72, marks=pytest.mark.slow),
+        slow(100, 7.33),
+        slow(140, 4.72),
     ],
 )
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY, TubeConstants
 from p2pftl.scanner.synthetic.acquisition import simulate_acquisition
 from p2pftl.twin.quarantine import describe_scanner
+from tests.support.cases import slow
 
 CALM = SimulationConfig(workload=PatientWorkload(exams=2), ageing=Ageing(day_hu=0.2))
 
@@ -141,45 +142,44 @@ def test_scanner_quality_score_is_zero_from_quarantine_through_verification():
     ("trouble", "path", "shift", "near"),
     [
         (ScheduledFault("hu_step", 30.0, params={"hu": 3.0}), "qa.last.mean", 3.0, 0.4),
-        (ScheduledFault("hu_step", 30.0, params={"hu": 3.0}), "qa.last.air", 3.0, 0.4),
-        (ScheduledFault("cupping", 30.0, params={"hu": 4.0}), "qa.last.unif", 2.0, 0.4),
-        (ScheduledFault("cupping", 30.0, params={"hu": 4.0}), "qa.last.mean", -4.0, 0.4),
-        (ScheduledFault("gain_drift", 29.0, 30.0, {"rate": 0.003}), "qa.last.mean", 3.0, 0.4),
-        (ScheduledFault("gain_drift", 29.0, 30.0, {"rate": 0.003}), "qa.last.air", 0.0, 0.4),
-        (ScheduledFault("ring", 30.0, params={"hu": 2.0}), "qa.last.ring", 1.3, 0.3),
-        (ScheduledFault("ring", 30.0, params={"eps": 0.002}), "qa.last.ring", 1.3, 0.3),
-        (ScheduledFault("ring", 30.0, params={"hu": 2.0}), "qa.last.sd", 1.6, 1.0),
-        (ScheduledFault("tube_wear", 30.0, params={"share": 0.5}), "tube.output", -0.04, 0.002),
-        (
+        slow(ScheduledFault("hu_step", 30.0, params={"hu": 3.0}), "qa.last.air", 3.0, 0.4),
+        slow(ScheduledFault("cupping", 30.0, params={"hu": 4.0}), "qa.last.unif", 2.0, 0.4),
+        slow(ScheduledFault("cupping", 30.0, params={"hu": 4.0}), "qa.last.mean", -4.0, 0.4),
+        slow(ScheduledFault("gain_drift", 29.0, 30.0, {"rate": 0.003}), "qa.last.mean", 3.0, 0.4),
+        slow(ScheduledFault("gain_drift", 29.0, 30.0, {"rate": 0.003}), "qa.last.air", 0.0, 0.4),
+        slow(ScheduledFault("ring", 30.0, params={"hu": 2.0}), "qa.last.ring", 1.3, 0.3),
+        slow(ScheduledFault("ring", 30.0, params={"eps": 0.002}), "qa.last.ring", 1.3, 0.3),
+        slow(ScheduledFault("ring", 30.0, params={"hu": 2.0}), "qa.last.sd", 1.6, 1.0),
+        slow(ScheduledFault("tube_wear", 30.0, params={"share": 0.5}), "tube.output", -0.04, 0.002),
+        slow(
             ScheduledFault("dose_change", 30.0, params={"factor": 0.5, "qa": True}),
             "qa.last.sd",
             2.37,
             0.4,
         ),
-        (
+        slow(
             ScheduledFault("kvp_change", 30.0, params={"kvp": 80.0, "qa": True}),
             "qa.last.sd",
             4.9,
             0.8,
         ),
-        (
+        slow(
             ScheduledFault("kernel_change", 30.0, params={"kernel": "bone", "qa": True}),
             "qa.last.sd",
             17.4,
             0.8,
         ),
-        (
+        slow(
             ScheduledFault("kernel_change", 30.0, params={"kernel": "bone", "qa": True}),
             "qa.last.nps_f",
             0.200,
             0.015,
         ),
-        (ScheduledFault("dose_change", 30.0, params={"factor": 0.5}), "config.mas", -50, 0),
-        (ScheduledFault("dose_change", 30.0, params={"factor": 0.5}), "qa.last.sd", 0, 0.3),
+        slow(ScheduledFault("dose_change", 30.0, params={"factor": 0.5}), "config.mas", -50, 0),
+        slow(ScheduledFault("dose_change", 30.0, params={"factor": 0.5}), "qa.last.sd", 0, 0.3),
     ],
     ids=lambda value: f"{value.kind}" if isinstance(value, ScheduledFault) else str(value),
 )
-@pytest.mark.slow_after_first
 def test_simulated_fault_shifts_scanner_measurement_by_expected_amount(trouble, path, shift, near):
     rules = SimulationConfig(
         workload=PatientWorkload(exams=2), ageing=Ageing(day_hu=0.05, ring_hu=0.005)
@@ -480,11 +480,10 @@ def test_software_upgrade_changes_phantom_kernel_without_failing_qa():
     ("kind", "params"),
     [
         ("dose_change", {"factor": 0.5}),
-        ("kvp_change", {"kvp": 80.0}),
-        ("kernel_change", {"kernel": "bone"}),
+        slow("kvp_change", {"kvp": 80.0}),
+        slow("kernel_change", {"kernel": "bone"}),
     ],
 )
-@pytest.mark.slow_after_first
 def test_intended_protocol_change_relearns_qa_baseline_without_quarantine(kind, params):
     device = simulate_device(90, ScheduledFault(kind, 30, 60, {**params, "qa": True}))
     assert not device.log.state.quarantine
@@ -549,7 +548,7 @@ def test_phantom_protocol_rejects_out_of_range_settings(make):
         make()
 
 
-@pytest.mark.parametrize("scanners", [1, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("scanners", [1, slow(3)])
 @pytest.mark.slow
 def test_healthy_scanners_are_rarely_quarantined(scanners: int):
     days = [

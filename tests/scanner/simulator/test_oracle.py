@@ -9,11 +9,12 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.synthetic import acquisition
 from p2pftl.scanner.synthetic.acquisition import Geometry, generate_noise, noise_sigma
 from p2pftl.scanner.synthetic.hardware_condition import compute_ring_peak_hu
+from tests.support.cases import slow
 from tests.support.scanner import projection
 
 GEOMETRY = Geometry(views=500)
 KERNELS = ("soft", "standard", "bone")
-ONE_FAST_KERNEL = ["standard", *(pytest.param(k, marks=pytest.mark.slow) for k in ("soft", "bone"))]
+ONE_FAST_KERNEL = ["standard", *(slow(k) for k in ("soft", "bone"))]
 
 
 def protocol(kernel):

@@ -15,6 +15,7 @@ from p2pftl.scanner.state.log import (
     load_device_log,
 )
 from p2pftl.scanner.state.tube import Tube, TubeConstants
+from tests.support.cases import slow
 
 
 def story():
@@ -60,7 +61,7 @@ def test_device_log_interns_repeated_strings():
     assert first.data["values"]["config.kernel"] is second.data["values"]["config.kernel"]
 
 
-@pytest.mark.parametrize("stride", [7, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("stride", [7, slow(1)])
 def test_device_log_detects_bit_flip_and_names_affected_entry(stride: int):
     data = story().to_json_lines()
     owner = [data[:place].count(b"\n") for place in range(len(data))]

@@ -27,6 +27,7 @@ from p2pftl.scanner.synthetic.dicom_write import (
 )
 from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
+from tests.support.cases import keep_fast, slow
 
 STUDY = DicomStudy("p0007", ("study", 7), "F", 61)
 IMAGE = np.random.default_rng(0).normal(0, 300, (64, 64)).round()
@@ -79,9 +80,8 @@ def anatomy(side):
 
 
 @dciodvfy
-@pytest.mark.parametrize("side", [128, 256, 512])
-@pytest.mark.parametrize("maker", VENDOR_PROFILES)
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("side", [128, slow(256), slow(512)])
+@pytest.mark.parametrize("maker", keep_fast(VENDOR_PROFILES, "SIEMENS"))
 def test_slices_from_faulty_scanner_pass_dicom_validator(tmp_path, maker, side):
     ailing = HardwareCondition(output=0.6, gain=0.01, offset=30, cupping=12, ring=8)
     for number, kernel_group in enumerate(("soft", "standard", "lung", "bone"), 1):

@@ -48,7 +48,7 @@ from p2pftl.twin.secure_aggregation.masking import Roster, mask_values
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.settings import ProtocolSettings
 from tests.support.actors import killer, needs_forks
-from tests.support.cases import keep_fast
+from tests.support.cases import keep_fast, slow
 from tests.support.dashboard import BROWSER, open_actor, open_actors_page, read_login, request_jobs
 from tests.support.toys import (
     Large,
@@ -102,7 +102,7 @@ def packed(run: Toy) -> list[tuple[str, ...]]:
 
 @pytest.mark.parametrize(
     ("crews", "processes"),
-    [pytest.param(apart, 9, marks=pytest.mark.slow), (packed, 4)],
+    [slow(apart, 9), (packed, 4)],
     ids=["one actor each", "packed"],
 )
 @pytest.mark.parametrize(
@@ -296,7 +296,7 @@ def test_large_ray_messages_are_delivered_after_sender_crashes(
     ("pace", "names"),
     [
         (Synchronous(4.0), ["ct-03"]),
-        pytest.param(Asynchronous(), ["ct-02", "ct-03"], marks=pytest.mark.slow),
+        slow(Asynchronous(), ["ct-02", "ct-03"]),
     ],
     ids=["one, synchronous", "two, asynchronous"],
 )

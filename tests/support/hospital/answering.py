@@ -23,6 +23,7 @@ from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.learning.networks.model_file import encode_card
 from p2pftl.reporting.results.chance import ChanceTestResult
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import slow
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
 from tests.support.data.imports import write_folder_table
 from tests.support.experiments.trained_models import train
@@ -33,7 +34,7 @@ TWIN = "ct-01"
 
 def make_slow(value: str) -> Any:
     """Return a parameter for which another model has to be trained."""
-    return pytest.param(value, marks=pytest.mark.slow)
+    return slow(value)
 
 
 VOLUME, SEGMENTATION = map(make_slow, ("volume", "segmentation"))

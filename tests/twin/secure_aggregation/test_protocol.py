@@ -22,6 +22,7 @@ from p2pftl.twin.secure_aggregation.masking import Roster
 from p2pftl.twin.secure_aggregation.wire import FEW_SITES, SILENT
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
+from tests.support.cases import keep_fast, slow
 from tests.support.toys import Large, Outcome, Pull, Toy, Wire, conduct, simulate, toy
 
 METHODS: dict[str, dict[str, Any]] = {
@@ -120,11 +121,10 @@ def test_secure_sum_aborts_without_merging_when_only_two_sites_remain(
     assert not any(merged.weights for merged in outcome.of(events.Merged))
 
 
-@with_each_method
+@pytest.mark.parametrize("method", keep_fast(METHODS, "tree"))
 @pytest.mark.parametrize(
-    "incident", [Crash("ct-04", 1.5, 5.0), Outage("ct-04", 1.5, 7.0)], ids=type
+    "incident", [Crash("ct-04", 1.5, 5.0), slow(Outage("ct-04", 1.5, 7.0))], ids=type
 )
-@pytest.mark.slow_after_first
 def test_twin_rejoining_secure_aggregation_ends_with_global_model(
     method: str, incident: Any, tmp_path: Path
 ) -> None:

@@ -10,6 +10,7 @@ import pytest
 from p2pftl.data.cohort import Shard
 from p2pftl.experiments.comparison.analysis.run_results import collect_run_result
 from p2pftl.reporting.results.finished_run import load_run
+from tests.support.cases import slow
 from tests.support.runs import CliResult, run_locally, write_scenario
 
 SKEWED: dict[str, Any] = {
@@ -61,8 +62,7 @@ def test_explicit_shrinkage_replaces_the_ridge_penalty(method: str, tmp_path: Pa
     assert len({*losses.values()}) == 3
 
 
-@pytest.mark.parametrize("keys", [{"knowledge": HEAD}, {"algorithm": "scaffold"}])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("keys", [{"knowledge": HEAD}, slow({"algorithm": "scaffold"})])
 def test_fedavg_server_test_loss_equals_mean_twin_test_loss(keys: Any, tmp_path: Path) -> None:
     summary = run_skewed(tmp_path, **keys, partners="none", cloud="fedavg").summary
     assert summary["cloud"]["test"]["loss"] == pytest.approx(summary["mean"]["loss"], rel=1e-4)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.runs import write_scenario
 
@@ -99,14 +100,12 @@ def test_segmentation_run_warm_starts_from_saved_model(run: Run) -> None:
 @pytest.mark.parametrize(
     "changes",
     [
-        pytest.param({"transfer": "fedper", "codec": "int8"}, marks=pytest.mark.slow),
-        pytest.param(
+        slow({"transfer": "fedper", "codec": "int8"}),
+        slow(
             {"aggregator": "push_sum", "topology": {"use": "one_peer_exponential", "twins": 2}},
-            marks=pytest.mark.slow,
         ),
-        pytest.param(
+        slow(
             {"cloud": "fedavg", "incidents": [{"kind": "crash", "twin": "ct-01", "at": 0.15}]},
-            marks=pytest.mark.slow,
         ),
         {"task": {"use": "segmentation", "dimensions": 3, "patch": [8, 32, 32]}},
     ],

@@ -19,6 +19,7 @@ from p2pftl.experiments.inference.scoring import score_model
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.gossip_lda.policy import LdaHead
+from tests.support.cases import keep_fast
 from tests.support.data.hospital import make_slice, save
 from tests.support.experiments.whole_studies import (
     STUDIES,
@@ -134,8 +135,7 @@ VARIANTS = {
 }
 
 
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.parametrize("variant", keep_fast(VARIANTS, "secure_sum"))
 @pytest.mark.nightly_after_first
 def test_study_level_labels_suffice_to_learn_single_slice_finding(
     data: dict[str, Any], tmp_path: Path, variant: str

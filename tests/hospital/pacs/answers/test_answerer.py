@@ -26,6 +26,7 @@ from p2pftl.hospital.pacs.answers.answerer import RELOAD_S
 from p2pftl.hospital.pacs.answers.series_list import RESEARCH, SeriesName, name_result_series
 from p2pftl.hospital.pacs.model_files import locate_model, read_required_model_card
 from p2pftl.twin.quarantine import ScannerStatus
+from tests.support.cases import slow
 from tests.support.data.ct_volume import SECRET, make_volume
 from tests.support.data.hospital import make_enhanced, save
 from tests.support.hospital.answering import (
@@ -166,11 +167,10 @@ def test_dicom_prediction_flags_miscalibrated_scan_for_each_task(
     ("status", "is_marked"),
     [
         (ScannerStatus("quarantined", quarantines=((60.0, None),)), True),
-        (ScannerStatus("operating", quarantines=((40.0, 60.0),)), True),
-        (ScannerStatus("operating", quarantines=((10.0, 40.0),)), False),
+        slow(ScannerStatus("operating", quarantines=((40.0, 60.0),)), True),
+        slow(ScannerStatus("operating", quarantines=((10.0, 40.0),)), False),
     ],
 )
-@pytest.mark.slow_after_first
 def test_dicom_report_flags_series_from_quarantined_scanner(
     logged_store: LoggedStore,
     trained: Models,
@@ -187,18 +187,17 @@ def test_dicom_report_flags_series_from_quarantined_scanner(
     assert logged_store.store.query("SELECT in_quarantine FROM answers")[0][0] == is_marked
 
 
-@pytest.mark.parametrize("kind", ["classifier", VOLUME, SEGMENTATION])
+@pytest.mark.parametrize("kind", ["classifier", slow(VOLUME), slow(SEGMENTATION)])
 @pytest.mark.parametrize(
     ("charset", "name"),
     [
         ("ISO_IR 100", "Müller^Jürgen"),
-        ("ISO_IR 144", "Иванов^Пётр"),
-        (["", "ISO 2022 IR 87"], "Yamada^Tarou=山田^太郎=やまだ^たろう"),
-        ("GB18030", "Wang^XiaoDong=王^小东"),
+        slow("ISO_IR 144", "Иванов^Пётр"),
+        slow(["", "ISO 2022 IR 87"], "Yamada^Tarou=山田^太郎=やまだ^たろう"),
+        slow("GB18030", "Wang^XiaoDong=王^小东"),
     ],
     ids=range(4),
 )
-@pytest.mark.slow_after_first
 @pytest.mark.nightly_after_first
 def test_dicom_prediction_preserves_non_ascii_patient_names(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str, charset: Any, name: str
@@ -214,19 +213,18 @@ def test_dicom_prediction_preserves_non_ascii_patient_names(
     assert not has_own_umlaut or "p(Läsion)" in read_values(answer)
 
 
-@pytest.mark.parametrize("kind", ["classifier", VOLUME, SEGMENTATION])
+@pytest.mark.parametrize("kind", ["classifier", slow(VOLUME), slow(SEGMENTATION)])
 @pytest.mark.parametrize(
     ("charset", "name"),
     [
         (None, "Выдумкин^Иван".encode("iso8859-5")),
-        (None, "Müller^Jürgen".encode()),
-        (None, "山田^太郎".encode("iso2022_jp")),
-        ("ISO_IR 6", "山田^表".encode("shift_jis")),
-        ("ISO_IR 192", "Müller^Jürgen".encode("latin-1")),
+        slow(None, "Müller^Jürgen".encode()),
+        slow(None, "山田^太郎".encode("iso2022_jp")),
+        slow("ISO_IR 6", "山田^表".encode("shift_jis")),
+        slow("ISO_IR 192", "Müller^Jürgen".encode("latin-1")),
     ],
     ids=range(5),
 )
-@pytest.mark.slow_after_first
 def test_dicom_prediction_preserves_name_bytes_in_undeclared_character_set(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str, charset: Any, name: bytes
 ) -> None:
@@ -423,8 +421,7 @@ def test_prediction_is_discarded_when_series_changes_during_inference(
     ) == ([], [], [])
 
 
-@pytest.mark.parametrize(("deaths", "state"), [(2, "queued"), (3, "failed")])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(("deaths", "state"), [(2, "queued"), slow(3, "failed")])
 def test_prediction_is_retried_twice_after_worker_crash(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, deaths: int, state: str
 ) -> None:

@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import slow
 from tests.support.data.ct_volume import write_series
 from tests.support.experiments.trained_models import train
 from tests.support.hospital.answering import TWIN, LoggedStore, Trained
@@ -27,7 +28,7 @@ def make_tissue(name: str, seed: int) -> np.ndarray:
     return np.random.default_rng(seed).normal(HU[name], 10, (2, 16, 16)).astype(np.int16)
 
 
-@pytest.fixture(scope="module", params=[3, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.fixture(scope="module", params=[3, slow(2)])
 def classes(request: pytest.FixtureRequest) -> list[str]:
     """With two classes a model has a threshold."""
     return [*HU][: request.param]

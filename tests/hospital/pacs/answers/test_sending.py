@@ -34,6 +34,7 @@ from p2pftl.hospital.pacs.answers.link import VERIFICATION, PacsLink
 from p2pftl.hospital.pacs.answers.outbox import LONGEST_PAUSE_S, REFUSED_PAUSE_S, Outbox
 from p2pftl.hospital.pacs.answers.service import PacsResultService, check_destination
 from p2pftl.hospital.pacs.settings import DicomTls, PacsSettings, ResultDestinationSettings
+from tests.support.cases import slow
 from tests.support.data.ct_volume import SECRET, make_volume, write_series
 from tests.support.hospital.answering import SEGMENTATION, TWIN, LoggedStore, Trained, write_images
 from tests.support.hospital.nodes import find_free_port
@@ -182,14 +183,13 @@ def test_predictions_are_queued_while_pacs_is_down_and_sent_on_recovery(
     ("status", "state", "lines"),
     [
         (0xB000, "sent", 0),
-        (0xA900, "refused", 1),
-        (0xC123, "refused", 1),
-        (0xA700, "queued", 2),
-        (0x0110, "queued", 2),
-        (ABORT, "queued", 2),
+        slow(0xA900, "refused", 1),
+        slow(0xC123, "refused", 1),
+        slow(0xA700, "queued", 2),
+        slow(0x0110, "queued", 2),
+        slow(ABORT, "queued", 2),
     ],
 )
-@pytest.mark.slow_after_first
 def test_failed_upload_to_pacs_does_not_block_other_predictions(
     logged_store: LoggedStore, pacs: Pacs, status: int, state: str, lines: int
 ) -> None:
@@ -269,8 +269,9 @@ def test_pacs_outbox_deletes_expired_corrupt_and_orphaned_files(
     )
 
 
-@pytest.mark.parametrize("case", ["trusted", "trusted leaf", "not trusted", "of another host"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "case", ["trusted", slow("trusted leaf"), slow("not trusted"), slow("of another host")]
+)
 def test_tls_connection_verifies_pacs_certificate_and_host(
     pacs: Pacs, tmp_path: Path, case: str
 ) -> None:

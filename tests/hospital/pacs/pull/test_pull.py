@@ -33,6 +33,7 @@ from p2pftl.hospital.pacs.settings import ArchiveSettings, PacsSettings, Scanner
 from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.hospital.pacs.training_data import select_series
 from p2pftl.twin.quarantine import ScannerStatus
+from tests.support.cases import slow
 from tests.support.hospital.archives import FakeArchive, serve_dimse, serve_web
 from tests.support.hospital.pacs_studies import (
     ANSWERS,
@@ -180,7 +181,6 @@ def test_pacs_pull_marks_series_with_corrupt_image_incomplete(rig: Rig) -> None:
     assert rig.list_series() == [("incomplete", 1)]
 
 
-@pytest.mark.slow_after_first
 def test_node_predicts_on_pushed_studies_but_not_on_pulled_studies(rig: Rig) -> None:
     rig.settings = replace(rig.settings, quiet_seconds=0.1)
     sent, _ = rig.add("sent", 0), rig.add("pulled", 1)
@@ -233,7 +233,6 @@ def test_pacs_pull_labels_are_overridden_by_label_table_and_erased_on_withdrawal
     assert [len(rig.store.query(f"SELECT * FROM {table}")) for table in tables] == [0, 0, 1, 1]
 
 
-@pytest.mark.slow_after_first
 def test_pull_for_other_experiment_applies_its_rules_while_node_runs(rig: Rig) -> None:
     rig.source = replace(SOURCE, series=SeriesChoice(description="chest"))
     pushed = rig.add("pushed", 0, SeriesDescription="Head")
@@ -287,9 +286,8 @@ def test_pacs_pull_aborts_on_concurrent_pull_or_unknown_move_destination(rig: Ri
 @only_web
 @pytest.mark.parametrize(
     ("secret", "header"),
-    [("me:se:sam", f"Basic {b64encode(b'me:se:sam').decode()}"), ("sesam", "Bearer sesam")],
+    [("me:se:sam", f"Basic {b64encode(b'me:se:sam').decode()}"), slow("sesam", "Bearer sesam")],
 )
-@pytest.mark.slow_after_first
 def test_dicomweb_credentials_are_read_from_owner_only_file(
     rig: Rig, tmp_path: Path, secret: str, header: str
 ) -> None:
@@ -366,12 +364,11 @@ def test_pull_applies_rejection_note_in_archive(rig: Rig) -> None:
     ("rig", "ignores_offset", "problems", "fetched"),
     [
         (serve_web, False, {}, 3),
-        (serve_web, True, {"1": "query"}, 0),
-        (serve_dimse, False, {"1": "unlisted"}, 2),
+        slow(serve_web, True, {"1": "query"}, 0),
+        slow(serve_dimse, False, {"1": "unlisted"}, 2),
     ],
     indirect=["rig"],
 )
-@pytest.mark.slow_after_first
 def test_pull_reads_all_pages_or_reports_line_as_incomplete(
     rig: Rig, ignores_offset: bool, problems: dict[str, str], fetched: int
 ) -> None:
@@ -394,12 +391,11 @@ def test_second_patient_on_later_page_makes_accession_number_ambiguous(rig: Rig)
     ("column", "value"),
     [
         ("PatientID", "4711"),
-        ("MRN", "4711"),
-        ("Patient Name", "jane doe"),
-        ("PatientBirthDate", "1960-01-02"),
+        slow("MRN", "4711"),
+        slow("Patient Name", "jane doe"),
+        slow("PatientBirthDate", "1960-01-02"),
     ],
 )
-@pytest.mark.slow_after_first
 def test_pull_fetches_only_studies_of_patient_that_cohort_names(
     rig: Rig, column: str, value: str
 ) -> None:

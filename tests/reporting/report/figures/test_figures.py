@@ -19,6 +19,7 @@ from p2pftl.reporting.report.figures.pairs import MatrixChart, NetworkChart
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.report.pages.twins import tabulate_data
 from p2pftl.reporting.results.finished_run import load_run
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.reporting.department import write_department
 from tests.support.reporting.devices import watched
@@ -200,9 +201,15 @@ def test_every_scanner_page_chart_is_exportable_as_figure(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "name", ["accuracy_by_time", "accuracy_by_twin", "topology", "timeline", "traffic"]
+    "name",
+    [
+        "accuracy_by_time",
+        slow("accuracy_by_twin"),
+        slow("topology"),
+        slow("timeline"),
+        slow("traffic"),
+    ],
 )
-@pytest.mark.slow_after_first
 def test_figure_text_is_not_clipped_or_overlapping(figures, name):
     assert_readable(figures[name])
 

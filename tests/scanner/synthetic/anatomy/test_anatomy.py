@@ -9,6 +9,7 @@ from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 from p2pftl.scanner.synthetic.anatomy.shapes import pixel_centres
 from p2pftl.scanner.synthetic.anatomy.texture import GRAIN, Texture
 from p2pftl.scanner.synthetic.anatomy.vessels import rasterize_vessels
+from tests.support.cases import slow
 
 NONE = np.zeros((0, 3), np.float32)
 
@@ -83,8 +84,7 @@ def test_synthetic_texture_is_continuous_between_nearby_planes():
     assert np.corrcoef(plane.ravel(), close.ravel())[0, 1] > 0.95
 
 
-@pytest.mark.parametrize("pathology", ["ggo", "consolidation", "mixed", "nodule"])
-@pytest.mark.slow_after_first
+@pytest.mark.parametrize("pathology", ["ggo", slow("consolidation"), slow("mixed"), slow("nodule")])
 def test_selected_slices_of_diseased_patients_show_lesion_inside_lung(pathology):
     for seed in range(2):
         patient = SyntheticPatient(seed, pathology)
