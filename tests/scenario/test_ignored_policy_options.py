@@ -64,7 +64,10 @@ EXEMPT = {
     ("exchange", "records"): {"suspects"},
     ("knowledge", "predictions"): {"public"},
 }
-PRECONDITIONS = {"clustered": ["cloud.after=0", "cloud.eps1=99", "cloud.gamma=0"]}
+PRECONDITIONS = {
+    "asynchronous": ["rounds=3"],  # the first and the last round discount no update
+    "clustered": ["cloud.after=0", "cloud.eps1=99", "cloud.gamma=0"],
+}
 """Settings that bring about the situation in which a policy's options act."""
 
 
