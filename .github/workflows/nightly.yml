@@ -25,3 +25,15 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: make ${{ matrix.target }}
+  search:  # for rare faults, with many more random cases than the tests have
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: make simulate SEEDS=5000
+      - run: make simulate SEEDS=500 FIRST=700000  # one-way graphs
+      - run: make simulate SEEDS=500 FIRST=800000  # a custom exchange
+      - run: make simulate SEEDS=500 FIRST=900000  # hybrid runs that lose messages
+      - run: .venv/bin/python -m tests.fuzzing

@@ -1,4 +1,7 @@
-"""Test random fault scenarios, regression seeds, and that injected bugs are detected."""
+"""Test random fault scenarios, regression seeds, and that injected bugs are detected.
+
+`make simulate` checks thousands of further seeds.
+"""
 
 from __future__ import annotations
 
@@ -50,16 +53,10 @@ def test_fault_simulation_passes_on_regression_seeds(seed: int) -> None:
 
 @pytest.mark.slow
 def test_protocol_invariants_hold_under_random_faults() -> None:
-    assert not [failure for seed in range(15) if (failure := check_seed(seed))]
+    assert not [failure for seed in range(1000, 1300) if (failure := check_seed(seed))]
 
 
-@pytest.mark.parametrize("first", range(1000, 5000, 1000))
-@pytest.mark.nightly
-def test_protocol_invariants_hold_in_many_random_fault_scenarios(first: int) -> None:
-    assert not [failure for seed in range(first, first + 1000) if (failure := check_seed(seed))]
-
-
-@pytest.mark.parametrize("count", [3, pytest.param(500, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("count", [3, slow(50)])
 @pytest.mark.parametrize(
     "seeds",
     [ONE_WAY_SEEDS, CUSTOM_EXCHANGE_SEEDS, LOSSY_HYBRID_SEEDS],

@@ -1,4 +1,7 @@
-"""Fuzz twins and clouds: bad messages are refused with a code, and honest twins go on."""
+"""Fuzz twins and clouds: bad messages are refused with a code, and honest twins go on.
+
+`python -m tests.fuzzing` sends five times as many.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,9 @@ from tests.fuzzing.fuzz import Mode
 @pytest.mark.parametrize(
     ("mode", "messages", "codes"),
     [
-        ("forged", 400, {"accepted", "E412", "E420", "E425"}),
-        ("mutated", 1000, {"E401", "E412"}),
-        ("damaged", 5000, {"E411", "E419"}),
-        pytest.param(
-            "forged", 100_000, {"E421", "E422", "E423", "E424"}, marks=pytest.mark.nightly
-        ),
-        pytest.param("mutated", 250_000, {"E402", "E403", "E404"}, marks=pytest.mark.nightly),
-        pytest.param("damaged", 750_000, {"E401", "E406"}, marks=pytest.mark.nightly),
+        ("forged", 20_000, {"accepted", "E412", "E420", "E421", "E422", "E423", "E424", "E425"}),
+        ("mutated", 50_000, {"E401", "E402", "E403", "E404", "E412"}),
+        ("damaged", 150_000, {"E401", "E406", "E411", "E419"}),
     ],
 )
 @pytest.mark.slow
