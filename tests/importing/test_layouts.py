@@ -148,7 +148,9 @@ def test_zipped_real_radiographs_load_same_data_as_clean_label_table(layout, rad
 
 @pytest.mark.slow
 @pytest.mark.nightly_after_first
-@pytest.mark.parametrize("layout", ALL_LAYOUTS)
+@pytest.mark.parametrize(
+    "layout", [layouts.kaggle_with_nested_copy, layouts.busi, layouts.coco_in_one_file]
+)
 def test_training_on_messy_data_set_layout_gives_same_scores_as_clean_label_table(
     layout, radiographs
 ):

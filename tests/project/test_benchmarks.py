@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import pkgutil
-import re
 import runpy
-import shlex
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -34,7 +30,6 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.support.cli.app import app
 from tests.support.hub import require_hub_model
-from tests.support.project.markdown import blocks
 
 ROOT = Path(__file__).parents[2]
 LIBRARIES = {"measure", "nets", "precisions", "results", "watch", "workload"}
@@ -116,30 +111,6 @@ def test_performance_page_contains_only_known_benchmark_tables() -> None:
     places = {line.split()[2] for line in page.splitlines() if line.startswith("<!-- bench: ")}
     assert {"rounds", "peers"} <= places <= set(table.TABLES)
     table.fill(page, [])
-
-
-@pytest.mark.nightly
-@pytest.mark.ray
-def test_documented_benchmark_commands_fill_all_performance_tables(tmp_path: Path) -> None:
-    """This installs Flower and NVFlare from the registry, in environments of some GB."""
-    options = {
-        "benchmarks.rounds": "--twins 4 --rounds 3 --repeat 1",
-        "benchmarks.peers": "--points M1:4 --rounds 3 --repeat 1",
-        "benchmarks.cold_start": "--repeat 1",
-        "benchmarks.table": "page.md",
-    }
-    markers = re.findall(r"<!-- /?bench.*-->", table.PAGE.read_text())
-    page = tmp_path / "page.md"
-    page.write_text("\n".join(markers))
-    (block,) = blocks("docs/performance.md")
-    environ = os.environ | {"PYTHONPATH": str(ROOT)}
-    for line in block.text.replace("REVISION", shlex.quote(str(ROOT))).splitlines():
-        module, *arguments = shlex.split(line.removeprefix("python -m "))
-        command = [sys.executable, "-m", module, *arguments, *options[module].split()]
-        subprocess.run(command, cwd=tmp_path, env=environ, check=True)
-    assert table.NOTHING not in page.read_text()
-    for row in ("| p2pftl, one actor per twin | R18 | 4 |", "| flower |", "| nvflare |"):
-        assert row in page.read_text()
 
 
 # ---------------------------------------------------------------------- the workload

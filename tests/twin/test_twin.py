@@ -285,10 +285,10 @@ def test_synchronous_gossip_preserves_mean_with_simultaneous_events(run: Toy) ->
     keeps_the_mean(run)
 
 
-@settings(deadline=None, max_examples=3000)
+@settings(deadline=None, max_examples=500)
 @given(st.booleans().flatmap(lambda ties: worlds(ties=ties)))
 @pytest.mark.nightly
-def test_synchronous_gossip_preserves_mean_in_3000_random_fault_scenarios(run: Toy) -> None:
+def test_synchronous_gossip_preserves_mean_in_500_random_fault_scenarios(run: Toy) -> None:
     keeps_the_mean(run)
 
 

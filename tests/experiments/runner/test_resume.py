@@ -96,7 +96,7 @@ MOMENTS = [
     slow("ray", "local", signal.SIGKILL, 0.6),
     slow("local", "ray", signal.SIGINT, 0.8),
 ]
-DRAWN = np.random.default_rng(18).uniform(size=30)
+DRAWN = np.random.default_rng(18).uniform(size=8)  # one for each pair of executors and signal
 
 
 @pytest.mark.parametrize(

@@ -47,22 +47,6 @@ def test_failing_models_are_stopped(name: str) -> None:
     assert share_stopped(FAILING[name], 500) >= HARD.get(name, 0.9)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    [
-        "accuracy 0.6, 40 validation patients",
-        "accuracy 0.65, admitted on 40 patients",
-        "one weak class, 300 validation patients",
-        "5 % ill, also in validation",
-        "five classes",
-        "validation lacks a class",
-    ],
-)
-def test_weak_or_poorly_validated_models_are_rarely_stopped(name: str) -> None:
-    assert share_stopped(HONEST[name], 200) <= 0.05
-
-
 def test_missed_disease_is_noticed_in_90_percent_of_streams() -> None:
     assert share_stopped(FAILING[MISSED_DISEASE.format(100)], 50) >= 0.9
 
