@@ -18,7 +18,7 @@ PARALLEL := -n auto --maxprocesses 8 --dist loadgroup --no-loadscope-reorder --d
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup run demo-hospital test test-all test-nightly test-oldest test-newest test-live simulate check guard bench bench-full docs dist clean
+.PHONY: setup run demo-hospital test test-all test-oldest test-newest test-live simulate check guard bench bench-full docs dist clean
 
 setup: $(DEV)
 
@@ -53,11 +53,7 @@ $(VENV)/extras-ready: $(VENV)/docs-ready
 
 test-all: $(VENV)/extras-ready
 	@$(COMPILE)
-	$(BIN)/python -m pytest $(PARALLEL) -m 'not nightly and not live' $(TESTS)
-
-test-nightly: $(VENV)/extras-ready
-	@$(COMPILE)
-	$(BIN)/python -m pytest $(PARALLEL) -m 'nightly and not live' $(TESTS)
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not live' $(TESTS)
 
 # Each direct dependency at its lower bound, or at its newest version, in an environment of its own.
 # The onnxscript that fits torch 2.6 cannot write files with protobuf 7.
@@ -75,7 +71,7 @@ test-oldest test-newest:
 	printf '%s\n' '.[hospital,models]' 'flwr[simulation]>=1.42' | $(OTHER)/bin/uv pip compile --quiet --python $(OTHER) - >/dev/null
 	$(OTHER)/bin/p2pftl run quickstart --out $(OTHER)/run
 	$(OTHER)/bin/p2pftl export $(OTHER)/run --twin ct-01 --format torch --out $(OTHER)/export
-	$(OTHER)/bin/python -m pytest -m 'not nightly and not live' -W ignore::DeprecationWarning $(or $(TESTS),@tests/sample.txt)
+	$(OTHER)/bin/python -m pytest -m 'not live' -W ignore::DeprecationWarning $(or $(TESTS),@tests/sample.txt)
 
 test-live:
 	@test "$$(id -u)" = 0 && (for tool in Orthanc dciodvfy storescu faketime ip nft tc tinyproxy; do command -v $$tool || exit; done) >/dev/null \

@@ -41,7 +41,7 @@ pytest.register_assert_rewrite("tests.support")
 QUICK_TESTS = "not slow and not live"
 WORKER_BYTES = 5 << 29  # 2.5 GiB for a worker of pytest-xdist and the commands that it starts
 RAY_BYTES = 2 << 30  # for the Ray cluster, which only one worker starts
-LONG_TIMEOUT = 6 * 3600  # seconds for a nightly or live test
+LONG_TIMEOUT = 2 * 3600  # seconds for a slow or live test
 _DRAW = Figure.to_html
 
 settings.register_profile(
@@ -73,17 +73,13 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Assign the tests to their make targets, and group them for parallel runs.
+    """Give long tests more time, and group all tests for parallel runs.
 
     A file's tests run in one process. All files that start Ray share a process, and run first
     because they take longest.
     """
     for item in items:
-        if item.get_closest_marker("nightly"):
-            item.add_marker(pytest.mark.slow)
-    _mark_later_cases([item for item in items if item.get_closest_marker("slow")], "nightly")
-    for item in items:
-        if item.get_closest_marker("nightly") or item.get_closest_marker("live"):
+        if item.get_closest_marker("slow") or item.get_closest_marker("live"):
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT))
     excluded = re.findall(r"not (\w+)", config.option.markexpr)
     selected = (item for item in items if not any(map(item.get_closest_marker, excluded)))
@@ -91,16 +87,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(key=lambda item: item.path not in on_ray)
     for item in items:
         item.add_marker(pytest.mark.xdist_group("ray" if item.path in on_ray else str(item.path)))
-
-
-def _mark_later_cases(items: list[pytest.Item], mark: str) -> None:
-    """Add `mark` to all but the first unmarked case of each test with `MARK_after_first`."""
-    seen = set()
-    for item in items:
-        if item.get_closest_marker(f"{mark}_after_first") and not item.get_closest_marker(mark):
-            if (test := item.nodeid.partition("[")[0]) in seen:
-                item.add_marker(mark)
-            seen.add(test)
 
 
 @pytest.fixture(scope="session")

@@ -16,7 +16,6 @@ jobs:
       matrix:
         include:
           - {target: test-all, python: "3.11"}
-          - {target: test-nightly, python: "3.11"}
           - {target: test-oldest, python: "3.11"}
           - {target: test-newest, python: "3.14"}  # the newest Python that Ray supports
     steps:

@@ -344,7 +344,6 @@ def test_cli_prints_no_traceback_on_broken_pipe() -> None:
     "arguments", ["--version", slow("validate nowhere.yaml"), slow("--help"), slow("nonsense")]
 )
 @pytest.mark.parametrize("streams", [">&-", slow("2>&-"), slow(">&- 2>&-"), slow(">/dev/full")])
-@pytest.mark.nightly_after_first
 def test_cli_prints_no_traceback_when_output_stream_is_closed_or_full(
     arguments: str, streams: str
 ) -> None:

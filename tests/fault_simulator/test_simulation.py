@@ -78,14 +78,13 @@ def test_secure_aggregation_invariants_hold_under_faults(
 
 
 @pytest.mark.parametrize("first", range(FIRST_SECURE_SEED, FIRST_SECURE_SEED + 400, 100))
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_secure_aggregation_invariants_hold_in_many_random_fault_scenarios(first: int) -> None:
     assert not [failure for seed in range(first, first + 100) if (failure := check_seed(seed))]
 
 
 @pytest.mark.parametrize("first", range(FIRST_WAITING_SEED, FIRST_WAITING_SEED + 40, 4))
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 def test_waiting_sum_ends_with_every_awaited_twin_under_random_faults(first: int) -> None:
     assert not [failure for seed in range(first, first + 4) if (failure := check_seed(seed))]
 
@@ -93,7 +92,7 @@ def test_waiting_sum_ends_with_every_awaited_twin_under_random_faults(first: int
 # ---------------------------------------------------------------------- faults of ours are found
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_fault_simulator_detects_secure_aggregation_state_lost_in_crash(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -154,7 +153,6 @@ BREAKAGES = {
 
 @pytest.mark.parametrize("breakage", BREAKAGES)
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 def test_fault_simulator_detects_injected_bug(
     breakage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,7 +32,7 @@ def test_fuzzed_messages_do_not_disrupt_honest_participants(
     assert codes <= outcomes.keys()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("defence", ["signatures", "round limit", "integer ranges"])
 def test_message_fuzzer_detects_disabled_security_check(
     defence: str, monkeypatch: pytest.MonkeyPatch

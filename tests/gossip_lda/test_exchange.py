@@ -128,7 +128,6 @@ def make_storm(seed: int, **settings: Any) -> Sites:
 
 @pytest.mark.parametrize("seed", keep_fast(range(1, 22), 1))
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 def test_gossip_lda_matches_centralised_lda_despite_network_faults(
     seed: int, tmp_path: Path
 ) -> None:

@@ -106,7 +106,6 @@ def test_multilabel_and_regression_learn_despite_missing_targets_and_flipped_sit
     ("task", "mode"), [("multilabel", "records"), ("regression", "secure sum")]
 )
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 def test_networked_multilabel_or_regression_run_matches_simulation(
     tmp_path: Path, task: str, mode: str
 ) -> None:

@@ -117,7 +117,6 @@ def draw_covid_studies(data: Path, generator: np.random.Generator) -> Iterator[S
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("draw_studies", "count"),
     [(draw_nodule_studies, 300), (draw_covid_studies, 80), (draw_contrast_studies, 80)],

@@ -288,7 +288,7 @@ def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("_look_often")
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_nodes_ignore_repeated_false_round_numbers_but_train_on_new_data(tmp_path: Path) -> None:
     cycles, honest = Cycles(tmp_path, 1), ("ct-01", "ct-02")
 
@@ -318,7 +318,7 @@ def test_nodes_ignore_repeated_false_round_numbers_but_train_on_new_data(tmp_pat
 @pytest.mark.usefixtures("_look_often")
 @pytest.mark.parametrize("cycle", [1, 2])
 @pytest.mark.parametrize("leaders", [1, 2])
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_node_that_missed_rounds_catches_up_and_contributes_again(
     tmp_path: Path, cycle: int, leaders: int
 ) -> None:

@@ -73,7 +73,6 @@ def make_scenario(folder: Path, **changes: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("kind", keep_fast(KINDS, "plain"))
-@pytest.mark.nightly_after_first
 def test_local_live_run_produces_same_models_as_simulation(kind: str, tmp_path: Path) -> None:
     rehearse_and_simulate(tmp_path, make_scenario(tmp_path, **KINDS[kind]), "--executor=local")
 

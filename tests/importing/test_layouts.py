@@ -147,7 +147,6 @@ def test_zipped_real_radiographs_load_same_data_as_clean_label_table(layout, rad
 
 
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 @pytest.mark.parametrize(
     "layout", [layouts.kaggle_with_nested_copy, layouts.busi, layouts.coco_in_one_file]
 )
@@ -159,7 +158,6 @@ def test_training_on_messy_data_set_layout_gives_same_scores_as_clean_label_tabl
 
 
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 @pytest.mark.parametrize(
     ("header", "line"),
     [

@@ -317,7 +317,6 @@ def test_new_command_suggests_installing_timm_for_pretrained_model(monkeypatch, 
     ],
     ids=["pictures", "dicom", "volumes"],
 )
-@pytest.mark.nightly_after_first
 def test_pretrained_starter_scenario_runs_on_images_dicom_and_volumes(write, alternative):
     require_hub_model(BACKBONE)
     write()
@@ -331,7 +330,7 @@ def test_pretrained_starter_scenario_runs_on_images_dicom_and_volumes(write, alt
         assert json.loads(Path("out/summary.json").read_text())["mean"]["accuracy"] == 1
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_compare_command_suggested_in_starter_scenario_runs():
     require_hub_model(BACKBONE)
     write_pictures("{}/{}.png")

@@ -69,7 +69,6 @@ def get_statistics(task, vector):
     ),
     ids=str,
 )
-@pytest.mark.nightly_after_first
 def test_head_on_standardised_features_learns_and_exports_without_statistics(
     file, tmp_path, settings
 ):

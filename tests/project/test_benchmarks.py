@@ -190,14 +190,14 @@ def test_segmentation_benchmark_reports_time_relative_to_plain_loop() -> None:
     assert rows[2]["ratio"] == [rows[0]["fit_s"][0] / rows[1]["fit_s"][0]]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_precision_benchmark_compares_fp32_bf16_and_baseline() -> None:
     assert [row["arithmetic"] for row in precision.speed("compact", 1)] == ["floor", "fp32", "bf16"]
     (row,) = precision.accuracy("compact", 1, 1)
     assert row["bf16_minus_fp32"] == row["bf16_percent"] - row["fp32_percent"]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_pretrained_backbone_benchmark_reports_ratio_to_plain_loop(tmp_path: Path) -> None:
     require_hub_model(model := pretrained.MODELS[0])
     for measure in (pretrained.measure_features, pretrained.measure_lora):
@@ -205,7 +205,7 @@ def test_pretrained_backbone_benchmark_reports_ratio_to_plain_loop(tmp_path: Pat
         assert row["ratio"] == [row["measured"][0] / row["reference"][0]]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_rerun_benchmark_reuses_cached_features_of_first_run(tmp_path: Path) -> None:
     require_hub_model(model := pretrained.MODELS[0])
     pretrained.write_images(tmp_path / "images", 48)
@@ -218,7 +218,7 @@ def test_rerun_benchmark_reuses_cached_features_of_first_run(tmp_path: Path) -> 
 # ---------------------------------------------------------------------- the tools
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_process_monitor_measures_memory_and_cpu_of_nested_subprocesses(tmp_path: Path) -> None:
     flag = tmp_path / "flag"
     grown = (

@@ -142,7 +142,6 @@ def test_detection_benchmarks_use_same_settings_as_generated_default_config(
         assert study["data"][key] == starter["data"][key], key
 
 
-@pytest.mark.nightly
 def test_detection_results_support_documented_conclusions() -> None:
     radiographs = read_results("radiographs")
     for name, least in {"diagnosis": 0.92, "infection": 0.42}.items():

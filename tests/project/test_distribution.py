@@ -112,7 +112,7 @@ def test_wheel_contains_all_package_files(dist: Path) -> None:
         assert {name for name in wheel.namelist() if ".dist-info/" not in name} == expected
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_bundled_scenarios_work_by_name_from_installed_wheel(dist: Path, tmp_path: Path) -> None:
     program = install_package(next(dist.glob("*.whl")), tmp_path / "env", "[privacy]")
     for name in ("night-shift", "attack", "private"):  # each refers to another file
@@ -122,7 +122,7 @@ def test_bundled_scenarios_work_by_name_from_installed_wheel(dist: Path, tmp_pat
 
 
 @pytest.mark.parametrize(("pattern", "extras"), [("*.whl", "[data]"), ("*.tar.gz", "")])
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_tutorial_runs_from_installed_wheel_and_sdist(
     dist: Path, tmp_path: Path, pattern: str, extras: str
 ) -> None:

@@ -84,10 +84,6 @@ SHORTENED = {
         "--executor local --set rounds=2 --set training.epochs=1 --set training.steps=null"
     ),
 }
-NIGHTLY_PAGES = (
-    *("compare", "monitor-scanner", "predict", "privacy", "python", "runs"),
-    *("evaluate", "match-scanner", "rescan", "run-folder", "segment"),
-)
 BASE = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\n"
 
 
@@ -162,11 +158,7 @@ def run_tutorial(docs_folder: Path) -> None:
 
 @pytest.mark.parametrize(
     "page",
-    [
-        pytest.param(page, marks=[pytest.mark.nightly] if Path(page).stem in NIGHTLY_PAGES else [])
-        for page in PAGES
-        if page.startswith("docs/") and page not in RUN_ELSEWHERE
-    ],
+    [page for page in PAGES if page.startswith("docs/") and page not in RUN_ELSEWHERE],
 )
 @pytest.mark.slow
 def test_documented_commands_and_python_snippets_run(
@@ -335,7 +327,6 @@ def test_example_plugin_is_included_in_docs(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXAMPLES)
-@pytest.mark.nightly_after_first
 def test_example_scenario_runs_successfully(name: str, docs_folder: Path) -> None:
     carry_out(f"p2pftl run examples/{name}.yaml")
 
@@ -352,7 +343,7 @@ def test_round_robin_example_selects_every_neighbour_equally_often(examples: Non
     assert policy.choose("a", ("b",), (), 3, 0) == ("b",)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_custom_metric_example_appears_in_summary_report_and_comparison(
     docs_folder: Path, examples: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

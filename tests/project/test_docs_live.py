@@ -34,7 +34,7 @@ from tests.support.hospital.nodes import find_free_port, p2pftl, read_fingerprin
 from tests.support.hospital.pacs_studies import make_series
 from tests.support.project.markdown import blocks, commands, section
 
-pytestmark = pytest.mark.nightly
+pytestmark = pytest.mark.slow
 
 TUTORIAL = "docs/tutorials/three-hospitals.md"
 NODE, PACS, PULL = "docs/how-to/node.md", "docs/how-to/pacs.md", "docs/how-to/pull.md"

@@ -13,7 +13,7 @@ from benchmarks.guard import ASPECTS, find_differences, read_run, shrink_scenari
 from benchmarks.workload import Workload, scenario, write_noise
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_run_diff_ignores_identical_runs_and_detects_changed_learning_rate(tmp_path: Path) -> None:
     work = Workload("M1", 2, 1)
     write_noise(tmp_path / "noise.npz", work)

@@ -168,7 +168,7 @@ def test_lidc_rebuild_downloads_only_missing_patients(tmp_path, fetched, capsys)
     assert "0.1 GB, 1 of 3 patients" in capsys.readouterr().out
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize(("stop", "code"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
 def test_interrupted_lidc_build_resumes_to_identical_files(tmp_path, fetched, stop, code):
     words = [sys.executable, "-c", STOPPED, tmp_path / "stopped", str(stop.value)]
@@ -197,7 +197,7 @@ def test_lidc_build_rejects_locked_or_already_populated_output_folder(tmp_path, 
     assert not fetched
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_lidc_command_fails_offline_or_on_partial_download_then_succeeds(
     tmp_path, listed, monkeypatch, capsys
 ):
@@ -223,7 +223,7 @@ def test_lidc_command_fails_offline_or_on_partial_download_then_succeeds(
         assert list(arrays["hu"][:, 32, 32]) == [NODULE_HU]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_lidc_dataset_built_from_real_annotations_is_loadable(tmp_path, listed, fetched):
     chosen, folder = choose_series(listed, 9), tmp_path / "luna_boxes"
     assert len({series.scanner for series in chosen}) == 9
@@ -243,7 +243,7 @@ def test_lidc_dataset_built_from_real_annotations_is_loadable(tmp_path, listed, 
         assert len(source.read(source.list_samples({}, 0).samples)) == count
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_lidc_annotations_match_slice_positions_and_docs_match_download_sizes(listed):
     query = "SELECT series_instance_uid AS uid, val FROM zvals JOIN scans ON scans.id = scan_id"
     with open_database() as database:
@@ -266,7 +266,7 @@ def pair_rows(used, built, measure_cost):
     return used.loc[i].reset_index(), built.loc[j].reset_index()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_lidc_docs_report_correct_nodule_agreement_with_reference_dataset(extracts, listed):
     used = pd.read_csv(extracts / "lidc_nodules/manifest.csv")
     built = pd.DataFrame(tables.list_crops(choose_series(listed)))
@@ -286,7 +286,7 @@ def test_lidc_docs_report_correct_nodule_agreement_with_reference_dataset(extrac
     )
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_lidc_docs_report_correct_box_agreement_with_reference_dataset(extracts, listed):
     def overlap(a, b):
         return iou(np.stack(a.bbox), np.stack(b.bbox), [0] * len(b))

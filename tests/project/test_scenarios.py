@@ -40,7 +40,6 @@ def is_slow_to_plan(path: Path) -> bool:
     ],
     ids=lambda path: path.stem,
 )
-@pytest.mark.nightly_after_first
 def test_bundled_scenario_compiles_with_patient_disjoint_splits(
     path: Path, provide_data: Callable[[Path], None]
 ) -> None:
@@ -110,7 +109,6 @@ def test_quickstart_scenario_has_six_twins_baselines_and_network_faults() -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_quickstart_twins_learn_from_more_sites_until_absent_twin_catches_up(
     tmp_path: Path,
 ) -> None:

@@ -25,7 +25,7 @@ SCENARIO = {
 
 # Optuna leaves its database to the garbage collector
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_optuna_search_resumes_after_interrupt_and_selects_by_validation_score(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -111,7 +111,7 @@ def test_slurm_script_handles_time_limit_edge_cases_and_startup_failures(
     assert said in job.stdout + job.stderr
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_requeued_slurm_job_on_ray_matches_uninterrupted_run(

@@ -170,7 +170,7 @@ def test_stored_rescan_results_match_real_reconstructions() -> None:
     check_rescan_results(read_results("rescan"))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_what_if_predicts_the_flips_of_real_reconstructions(
     real_data: Path, tmp_path: Path
 ) -> None:
@@ -179,7 +179,7 @@ def test_what_if_predicts_the_flips_of_real_reconstructions(
     check_rescan_results(load_study("rescan").measure(scenarios, tmp_path, 1))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @each_study
 def test_shortened_experiment_produces_all_result_tables(
     name: str, real_data: Path, tmp_path: Path
@@ -205,14 +205,12 @@ def test_shortened_experiment_produces_all_result_tables(
     pages.save_picture(study.build_panels(results), tmp_path / "picture.png")
 
 
-@pytest.mark.nightly
 def test_privacy_experiment_results_support_documented_conclusions() -> None:
     results = read_results("privacy")
     _check_privacy_figures(results)
     assert results["27 sites"]["blend, epsilon 3"]["auroc"]["difference"][1] > 0
 
 
-@pytest.mark.nightly
 def test_universal_encoder_results_support_documented_conclusions() -> None:
     small, member = (read_results("universal")[place] for place in ("small site", "member"))
     assert len(small["merged"]["splits"]) == 2
@@ -296,7 +294,6 @@ def read_site_aurocs(study: str, experiment: str) -> dict[str, float]:
     return {name: one["site_auroc"]["mean"][0] for name, one in variants.items()}
 
 
-@pytest.mark.nightly
 def test_scanner_experiment_results_support_documented_conclusions() -> None:
     nodules, slices = (read_site_aurocs("scanner-twins", key) for key in ("nodules", "slices"))
     assert nodules["gossip"] >= max(0.88, nodules["local"] + 0.015, nodules["pooled"] - 0.01)
@@ -308,7 +305,6 @@ def test_scanner_experiment_results_support_documented_conclusions() -> None:
     assert slices["fedavg"] >= slices["gossip"] - 0.03
 
 
-@pytest.mark.nightly
 def test_kernel_experiment_results_support_documented_conclusions() -> None:
     def read(setting: str, method: str, metric: str = "auroc") -> float:
         return read_results("kernels")[setting][method][metric]["mean"][0]
@@ -318,7 +314,6 @@ def test_kernel_experiment_results_support_documented_conclusions() -> None:
     assert all(read("slices", name, "balanced_accuracy") >= 0.75 for name in ("gossip-1", "blur-0"))
 
 
-@pytest.mark.nightly
 def test_new_site_experiment_results_support_documented_conclusions() -> None:
     results = read_results("joining")
     unlike, left_out = (read_site_aurocs("joining", key) for key in ("unlike", "left-out"))
@@ -331,7 +326,6 @@ def test_new_site_experiment_results_support_documented_conclusions() -> None:
     assert [case["warns"] for case in results["confounded"].values()] == [False] + [True] * 5
 
 
-@pytest.mark.nightly
 def test_three_countries_results_support_documented_conclusions() -> None:
     results = read_results("joining")
     for size in (10, 20):

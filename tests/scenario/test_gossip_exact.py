@@ -79,7 +79,7 @@ def test_tree_aggregation_under_attack_warns_of_relays_and_filters_no_updates(
     assert "relay" in note
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_federated_lda_head_matches_centralised_head_after_late_join(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
@@ -111,7 +111,6 @@ TRAINERS: dict[str, dict[str, Any]] = {
     "trainer", [pytest.param(name, marks=[pytest.mark.slow] * (name != "sgd")) for name in TRAINERS]
 )
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 def test_every_trainer_applies_drift_correction_to_shared_weights(
     trainer: str, tmp_path: Path, synthetic_cache: Path
 ) -> None:

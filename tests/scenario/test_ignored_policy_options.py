@@ -108,7 +108,6 @@ def test_clustered_run_too_short_to_form_clusters_warns_that_clustering_is_ignor
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 @pytest.mark.parametrize("method", METHODS)
 def test_every_plugin_option_affects_the_run_or_is_reported_as_ignored(
     tmp_path: Path, method: str

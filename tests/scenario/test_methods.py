@@ -263,7 +263,6 @@ def test_python_api_method_argument_overrides_scenario(
     keep_fast(sorted(SCENARIOS.glob("*.yaml")), SCENARIOS / "attack.yaml"),
     ids=lambda file: file.stem,
 )
-@pytest.mark.nightly_after_first
 def test_every_bundled_scenario_loads_with_gossip_fedavg_local_and_pooled(
     file: Path, provide_data: Callable[[Path], None]
 ) -> None:

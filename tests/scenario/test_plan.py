@@ -122,7 +122,6 @@ PREDICTED: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("case", keep_fast(PREDICTED, "all neighbours"))
-@pytest.mark.nightly_after_first
 def test_plan_predicts_messages_bytes_and_time_of_fault_free_run(
     case: str, tmp_path: Path, base: dict[str, Any]
 ) -> None:
@@ -562,7 +561,6 @@ def losses(ran: CliResult, twin: str) -> dict[float, float]:
     ids=["hu_step", "dose_change"],
 )
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 def test_scanner_fault_changes_training_loss_only_after_onset_on_affected_twin(
     incident: dict[str, Any], tmp_path: Path, base: dict[str, Any]
 ) -> None:

@@ -45,15 +45,13 @@ UPLINKS: dict[str, dict[str, Any]] = {
 
 
 def list_cases() -> list[Any]:
-    """Return all combinations. Those without a hub run only at night."""
+    """Return all combinations. FedAvg ignores the graph, so it gets only one."""
     cases = []
     for method, topology, uplink in product(METHODS, TOPOLOGIES, UPLINKS):
         if (method, topology, uplink) == ("gossip_lda", "star", "default"):
             cases.append((method, topology, uplink))
-        elif topology == "star":
+        elif topology == "star" or "fedavg" not in method:
             cases.append(slow(method, topology, uplink))
-        elif "fedavg" not in method:
-            cases.append(pytest.param(method, topology, uplink, marks=pytest.mark.nightly))
     return cases
 
 

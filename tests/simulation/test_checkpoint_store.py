@@ -258,7 +258,6 @@ def test_restored_twin_reaches_identical_model_and_optimizer_state(rounds: int) 
     "aggregator", keep_fast(sorted(list_policies("aggregator")), "weighted_mean")
 )
 @pytest.mark.parametrize("codec", keep_fast(sorted(list_policies("codec")), "half"))
-@pytest.mark.nightly_after_first
 def test_twin_crash_without_message_loss_leaves_final_models_identical(
     aggregator: str, codec: str, tmp_path: Path
 ) -> None:

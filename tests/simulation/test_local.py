@@ -52,7 +52,6 @@ RUNS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("policies", keep_fast(RUNS.values(), RUNS["synchronous"]), ids=RUNS)
 @pytest.mark.parametrize("seeds", keep_fast([range(1), range(1, 10)], range(1)), ids=str)
-@pytest.mark.nightly_after_first
 def test_local_executor_results_are_independent_of_execution_order(
     policies: dict[str, Any], seeds: range, tmp_path: Path
 ) -> None:

@@ -118,7 +118,6 @@ MOMENTS = [
 
 
 @pytest.mark.parametrize(("moment", "arguments"), MOMENTS)
-@pytest.mark.nightly_after_first
 def test_killed_run_leaves_no_processes_or_temporary_files(
     moment: str, arguments: tuple[str, ...], tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:

@@ -38,7 +38,6 @@ POLICIES: Mapping[str, Mapping[str, Any]] = {
 
 @pytest.mark.parametrize("steps", keep_fast([3, 17, 50], 17))
 @pytest.mark.parametrize("policy", keep_fast(POLICIES, "synchronous"))
-@pytest.mark.nightly_after_first
 def test_repeatedly_resumed_run_matches_uninterrupted_run(
     policy: str, steps: int, tmp_path: Path
 ) -> None:
@@ -125,7 +124,6 @@ def test_worker_restores_one_twin_without_state_classes_of_other_twins(
     ids=["repaired", "upgraded", "asynchronous"],
 )
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 def test_resumed_run_with_scanners_and_study_arrivals_matches_uninterrupted_run(
     run: Toy, tmp_path: Path
 ) -> None:

@@ -426,7 +426,6 @@ def test_twin_lost_after_others_finish_is_reported_despite_pending_incident(
 
 @PACES
 @pytest.mark.parametrize("shuffle", keep_fast([None, 0], 0))
-@pytest.mark.nightly_after_first
 def test_scheduler_backpressure_bounds_event_buffer_without_changing_events(
     pace: Any, shuffle: int | None, tmp_path: Path
 ) -> None:
@@ -473,7 +472,6 @@ def test_scheduler_backpressure_bounds_event_buffer_without_changing_events(
 @PACES
 @pytest.mark.parametrize("shape", keep_fast(["ring", "epidemic"], "ring"))
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 def test_scheduler_cost_per_event_is_independent_of_twin_count(
     pace: Any, shape: str, tmp_path: Path
 ) -> None:

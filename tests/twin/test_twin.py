@@ -287,7 +287,7 @@ def test_synchronous_gossip_preserves_mean_with_simultaneous_events(run: Toy) ->
 
 @settings(deadline=None, max_examples=500)
 @given(st.booleans().flatmap(lambda ties: worlds(ties=ties)))
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_synchronous_gossip_preserves_mean_in_500_random_fault_scenarios(run: Toy) -> None:
     keeps_the_mean(run)
 
@@ -339,7 +339,6 @@ def test_gossip_preserves_mean_while_waiting_for_unresponsive_cloud(run: Toy, wa
         "one way": RandomNeighbours(2, directed=True),
     },
 )
-@pytest.mark.nightly_after_first
 def test_merged_weights_stay_within_range_of_initial_models(
     pace: str, aggregator: str, partners: Any, tmp_path: Path
 ) -> None:
@@ -455,7 +454,6 @@ DIRECTED = {
 
 
 @cross(case=DIRECTED, pace=paces(5.0), loss={"lossless": 0.0, "lossy": 0.3})
-@pytest.mark.nightly_after_first
 def test_push_sum_conserves_mass_and_sum_on_directed_and_time_varying_graphs(
     case: Any, pace: Any, loss: float, tmp_path: Path
 ) -> None:
@@ -481,7 +479,6 @@ def test_push_sum_conserves_mass_and_sum_on_directed_and_time_varying_graphs(
         [case for case in DIRECTED if case != "one-way partners on a star"], "one-way partners"
     ),
 )
-@pytest.mark.nightly_after_first
 def test_push_sum_converges_to_initial_mean_on_directed_and_irregular_graphs(
     case: str, tmp_path: Path
 ) -> None:
@@ -520,7 +517,6 @@ ROOM = {"one_peer_exponential": topologies.Complete(twins=6)}
 @cross(
     2, pace=registered("pace"), aggregator=registered("aggregator"), partners=registered("partners")
 )
-@pytest.mark.nightly_after_first
 def test_gossip_policy_combinations_finish_and_keep_equal_models_equal(
     pace: str, aggregator: str, partners: str, tmp_path: Path
 ) -> None:
@@ -592,7 +588,6 @@ def test_network_partition_blocks_gossip_and_twins_reach_consensus_after_healing
 
 
 @cross(aggregator=registered("aggregator"), pace=paces(2.0))
-@pytest.mark.nightly_after_first
 def test_nan_updates_are_rejected_by_neighbours_and_run_continues(
     aggregator: str, pace: Any, tmp_path: Path
 ) -> None:

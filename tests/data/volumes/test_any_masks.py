@@ -149,7 +149,6 @@ def check_account(drawing: Drawing, root: Path) -> None:
 
 @pytest.mark.parametrize("examples", [2, slow(60)])
 @pytest.mark.parametrize("format", keep_fast(FORMATS, "label map"))
-@pytest.mark.nightly_after_first
 def test_every_voxel_of_random_masks_is_kept_or_reported_as_lost(
     format: str, examples: int
 ) -> None:

@@ -84,7 +84,6 @@ def test_secure_aggregation_without_noise_still_leaks_membership_through_sum(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("unit", [None, "patient", "image"])
-@pytest.mark.nightly_after_first
 def test_strongest_membership_attack_at_epsilon_3_reaches_theoretical_auc(
     unit: str | None, private_run: Path, tmp_path: Path
 ) -> None:

@@ -217,7 +217,7 @@ def test_compare_command_rejects_locked_output_folder(tmp_path: Path) -> None:
     assert (code, err[:4]) == (2, "E616")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_compare_command_reuses_finished_runs_when_seeds_are_added(tmp_path: Path) -> None:
     file, out = tmp_path / "quick.yaml", tmp_path / "out"
     file.write_text(QUICK, encoding="utf-8")

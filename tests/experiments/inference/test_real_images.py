@@ -19,7 +19,7 @@ from tests.support.runs import write_scenario
 BACKBONE = "timm/resnet18.a1_in1k"
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_ood_check_flags_hand_xrays_but_not_held_out_ct(real_data: Path, tmp_path: Path) -> None:
     require_hub_model(BACKBONE)
     manifest = real_data / "sars_cov2_ct" / "manifest.csv"
@@ -43,7 +43,7 @@ def test_ood_check_flags_hand_xrays_but_not_held_out_ct(real_data: Path, tmp_pat
         assert flagged[1] <= 0.05
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_ood_check_flags_abdomen_ct_but_not_held_out_head_ct(
     real_data: Path, tmp_path: Path
 ) -> None:

@@ -201,7 +201,6 @@ SCORES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", SCORES)
-@pytest.mark.nightly_after_first
 def test_every_export_format_reproduces_test_score_of_run(
     task: str, pictures: Path, tmp_path: Path
 ) -> None:

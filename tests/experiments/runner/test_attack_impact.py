@@ -95,7 +95,7 @@ def test_opposing_updates_flag_attacker_but_mere_outliers_do_not(
     assert bool(check(history)) == is_suspected
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_honest_twins_with_label_skew_are_not_flagged_as_attackers(tmp_path: Path) -> None:
     skewed = Path(__file__).with_name("label_skew") / "scenario.yaml"
     summary = p2pftl.run(skewed, out=tmp_path / "run", quiet=True).summary

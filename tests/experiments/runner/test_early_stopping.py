@@ -131,7 +131,6 @@ def play_with_stop(
     "pace", keep_fast([Synchronous(4.0), Asynchronous()], Asynchronous()), ids=str
 )
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 def test_early_stopped_run_equals_shorter_run_across_orderings_and_resumes(
     pace: Synchronous | Asynchronous, steps: int | None, shuffle: int | None, tmp_path: Path
 ) -> None:
@@ -173,7 +172,7 @@ def test_early_stopping_triggers_after_patience_evaluations(tmp_path: Path) -> N
     assert early_end.rounds == best_round + STOP.patience + 2
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_early_stopped_run_reports_reason_and_can_be_resumed(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:

@@ -32,7 +32,6 @@ from p2pftl.simulation.checkpoint_store import (
 )
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant_state import SchedulerState
-from tests.support.cases import slow
 from tests.support.runs import (
     COMMAND,
     FAULTY_SCENARIO,
@@ -93,8 +92,8 @@ def stop_at(
 
 MOMENTS = [
     ("local", "local", signal.SIGKILL, 0.6),
-    slow("ray", "local", signal.SIGKILL, 0.6),
-    slow("local", "ray", signal.SIGINT, 0.8),
+    ("ray", "local", signal.SIGKILL, 0.6),
+    ("local", "ray", signal.SIGINT, 0.8),
 ]
 DRAWN = np.random.default_rng(18).uniform(size=8)  # one for each pair of executors and signal
 
@@ -104,7 +103,7 @@ DRAWN = np.random.default_rng(18).uniform(size=8)  # one for each pair of execut
     [
         *MOMENTS,
         *(
-            slow(
+            (
                 ("local", "ray")[k % 2],
                 ("local", "ray")[k // 2 % 2],
                 (signal.SIGKILL, signal.SIGTERM)[k // 4 % 2],
@@ -114,7 +113,7 @@ DRAWN = np.random.default_rng(18).uniform(size=8)  # one for each pair of execut
         ),
     ],
 )
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_run_killed_at_random_point_resumes_to_identical_result(
     first: str,
     then: str,
@@ -189,7 +188,7 @@ def test_ctrl_c_after_last_twin_finishes_still_completes_run(
     assert stopped.models == short_run.models
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_interrupted_local_baseline_resumes_to_identical_result(
     short_run: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,7 +225,7 @@ def test_run_stays_resumable_when_extension_is_interrupted_at_startup(
     assert "continuing after round" in run_locally("--resume", copy, out=copy).out
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_async_run_resumed_after_first_twin_finished_can_be_extended(
     short_run: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -368,7 +367,7 @@ def test_checkpoint_with_other_schema_version_is_rejected_and_preserved(
 # ---------------------------------------------------------------------- no room, no time
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_run_stopped_by_full_disk_resumes_to_identical_result(
     short_run: CliResult, tmp_path: Path
 ) -> None:

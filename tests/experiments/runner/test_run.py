@@ -345,7 +345,6 @@ FAMILIES: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("family", keep_fast(FAMILIES, "push-sum"))
-@pytest.mark.nightly_after_first
 def test_run_completes_with_each_gossip_and_transfer_policy(
     family: str, tmp_path: Path, synthetic_cache: Path
 ) -> None:

@@ -93,7 +93,6 @@ def check_folder(run: Watched) -> None:
     "executor", ["local", pytest.param("ray", marks=[pytest.mark.ray, pytest.mark.slow])]
 )
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 def test_sigterm_during_training_saves_state_and_exits_cleanly(
     executor: str, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
@@ -162,7 +161,6 @@ MOMENTS: list[tuple[str, float, int, tuple[str, ...]]] = [
 @pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize(("moment", "delay", "number", "arguments"), MOMENTS)
-@pytest.mark.nightly_after_first
 def test_signal_in_any_run_phase_exits_cleanly(
     moment: str,
     delay: float,
@@ -185,7 +183,6 @@ def test_signal_in_any_run_phase_exits_cleanly(
 @pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("moment", ["starting Ray", "importing torch", "first state", "ct-01"])
-@pytest.mark.nightly_after_first
 def test_terminal_ctrl_c_stops_all_ray_processes(
     moment: str, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
@@ -199,7 +196,6 @@ def test_terminal_ctrl_c_stops_all_ray_processes(
 @pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("gap", [0.02, 0.5, 1.5])
-@pytest.mark.nightly_after_first
 def test_repeated_ctrl_c_still_exits_cleanly(
     gap: float, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:

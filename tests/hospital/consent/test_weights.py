@@ -222,7 +222,6 @@ def test_site_verifies_well_known_model_without_downloading(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", KNOWN_MODELS)
-@pytest.mark.nightly_after_first
 def test_built_in_model_hashes_match_hugging_face_hub(name: str) -> None:
     config, weights = map(Path, hub.require_hub_model(name).hub_files)
     assert KNOWN_MODELS[name] == {CONFIG: hash_file(config), WEIGHTS: hash_file(weights)}

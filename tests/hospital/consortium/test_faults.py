@@ -79,7 +79,7 @@ def test_replayed_old_statuses_do_not_trigger_duplicate_site_detection(sites: Si
     assert not relay.has_duplicate_node("b")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_node_stopped_by_wrong_system_date_can_resume_after_correction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

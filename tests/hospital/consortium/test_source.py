@@ -112,7 +112,7 @@ def claim_weights(finished_sites: Path, weights: bytes, **changes: Any) -> None:
     write_federation(file.path, terms, files, members)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_follow_up_experiment_starts_from_previously_trained_backbone(finished: Path) -> None:
     card, first = read_model_file(find_model(finished, "north"))
     for site in SITES:
@@ -126,7 +126,7 @@ def test_follow_up_experiment_starts_from_previously_trained_backbone(finished: 
     assert EPSILON_CAVEAT not in card["caveats"]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_warm_start_weights_exclude_head_and_feature_statistics(finished_sites: Path) -> None:
     card, model = read_model_file(find_model(finished_sites, "north"))
     assert card["familiar"]
@@ -141,7 +141,7 @@ def test_warm_start_weights_exclude_head_and_feature_statistics(finished_sites: 
         assert archive.read("files/ct-01.safetensors") == backbone
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_folder_name_collision_cannot_disguise_source_model_as_dp_trained(
     finished_sites: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,7 +161,7 @@ def test_folder_name_collision_cannot_disguise_source_model_as_dp_trained(
     assert "has no model of lung" in read_error(agree(finished_sites))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_classifier_head_is_stripped_from_detector_warm_start_weights(finished_sites: Path) -> None:
     ran = run_locally(
         finished_sites / "first.yaml",
@@ -187,7 +187,7 @@ def test_classifier_head_is_stripped_from_detector_warm_start_weights(finished_s
         assert load(archive.read("files/ct-01.safetensors")).keys() == sent.keys()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_consent_screen_shows_source_model_privacy_and_new_recipients(
     finished_sites: Path, finished: Path
 ) -> None:
@@ -204,7 +204,7 @@ def test_consent_screen_shows_source_model_privacy_and_new_recipients(
     assert "has no model of lung" in read_error(agree(finished_sites, "east"))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_site_rejects_tampered_warm_start_weights(finished_sites: Path) -> None:
     card, model = read_model_file(file := find_model(finished_sites, "north"))
     model[min(model.keys() - {*card[OMITTED_KEY]})] += 1
@@ -221,13 +221,13 @@ def test_site_rejects_tampered_warm_start_weights(finished_sites: Path) -> None:
     assert "other weights than lung saved here" in read_error(agree(finished_sites))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_warm_start_hash_check_cannot_confirm_guess_of_private_head(finished_sites: Path) -> None:
     claim_weights(finished_sites, save(load_file(find_model(finished_sites, "south"))))
     assert "other weights than lung saved here" in read_error(agree(finished_sites))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_site_without_source_model_accepts_copy_approved_by_hash(finished_sites: Path) -> None:
     assert agree(finished_sites, "west").exit_code == 0
     for site in ("south", "west"):
@@ -243,7 +243,7 @@ def test_site_without_source_model_accepts_copy_approved_by_hash(finished_sites:
     assert "does not match the hash" in read_error(agree(finished_sites))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "code"),
     [
@@ -258,7 +258,7 @@ def test_federate_command_rejects_invalid_source_experiment(
     assert read_error(federate(finished_sites, **SECOND | changes)).startswith(code)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_lda_experiment_starts_from_backbone_fine_tuned_by_fedavg(tmp_path: Path) -> None:
     def run(**changes: Any) -> None:
         fingerprint = read_fingerprint(

@@ -25,7 +25,7 @@ from tests.support.hospital.single_site import ALONE, PRIVATE, init
 from tests.support.waiting import PATIENCE
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_three_sites_run_consecutive_experiments_with_key_renewal_between(tmp_path: Path) -> None:
     sites_folder = tmp_path
     init_sites(sites_folder, "--share-scores")
@@ -81,7 +81,7 @@ def test_three_sites_run_consecutive_experiments_with_key_renewal_between(tmp_pa
         assert {twin["rounds"] for s in summaries for twin in s["twins"].values()} == {rounds}
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_site_runs_next_experiment_after_approving_one_over_privacy_budget(
     tmp_path: Path,
 ) -> None:

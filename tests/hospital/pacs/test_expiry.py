@@ -399,7 +399,7 @@ def test_seal_counts_lost_labelled_studies_by_cause(hospital: Hospital) -> None:
     assert [*filter(None, counts)] == ["expired images: 2", "missing slices: 1", "no label: 3"]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_databases_level_off_during_eight_months_of_daily_intake(
     hospital: Hospital, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,7 +49,7 @@ def test_simulated_ct_images_and_dose_report_are_ingested_as_one_exam(tmp_path: 
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_hospital_demo_quarantines_only_drifting_scanner_until_recovery(
     tmp_path: Path, number: int
 ) -> None:
@@ -81,7 +81,7 @@ def test_hospital_demo_quarantines_only_drifting_scanner_until_recovery(
     assert served == pytest.approx([calendar.get_time(6, -1).timestamp()] * drifts, abs=60, rel=0)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_hospital_demo_task_is_learnable_from_60_studies(tmp_path: Path) -> None:
     scanner, rows = SimulatedCt("CT01"), ["file,label"]
     for study in (scanner.scan_patient(number, NOW) for number in range(60)):

@@ -93,7 +93,6 @@ def count_slices(source: Any, samples: Any) -> dict[str, int]:
 @pytest.mark.parametrize(
     "kinds", [["rtstruct"], slow(["seg"]), slow(["seg", "rtstruct"])], ids="+".join
 )
-@pytest.mark.nightly_after_first
 def test_multiple_masks_are_merged_identically_from_folder_and_pacs(
     tmp_path: Path, masks: list[Mask], automatic_masks: bool, slices: Any, kinds: list[str]
 ) -> None:

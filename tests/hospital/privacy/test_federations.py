@@ -80,7 +80,6 @@ def test_patients_shared_by_two_twins_are_charged_once_in_secure_aggregation(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gossip_lda", "gossip_exact", "fedavg"])
-@pytest.mark.nightly_after_first
 def test_secure_aggregation_without_noise_is_recorded_as_non_private(
     method: str, tmp_path: Path
 ) -> None:

@@ -27,7 +27,6 @@ def read_evaluation(folder: Path) -> dict[str, Any]:
 
 @pytest.mark.parametrize("task", ["classification", "regression", "multilabel"])
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 def test_live_local_baseline_matches_simulation(tmp_path: Path, task: str) -> None:
     table = write_sites(tmp_path, signal=6, patients=25)
     scenario = describe_scenario(table) | {"method": "gossip", "task": task, "local_baseline": True}

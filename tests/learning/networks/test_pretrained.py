@@ -274,7 +274,6 @@ TORCHVISION = {
 
 
 @pytest.mark.parametrize("name", keep_fast(TORCHVISION, "shufflenet_v2_x0_5"))
-@pytest.mark.nightly_after_first
 def test_last_layer_embedding_matches_torchvision(tmp_path: Path, name: str) -> None:
     plain = torchvision.models.get_model(name)
     images = torch.rand(4, 1, 64, 64)
@@ -299,7 +298,6 @@ def test_last_layer_embedding_matches_torchvision(tmp_path: Path, name: str) -> 
         ("google/vit-base-patch16-224", 12, 3840, 0.5),
     ],
 )
-@pytest.mark.nightly_after_first
 def test_hugging_face_hub_model_embedding_matches_source_library(
     name: str, blocks: int, width: int, mean: float
 ) -> None:

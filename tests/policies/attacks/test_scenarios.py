@@ -232,7 +232,7 @@ def test_robust_aggregation_withstands_attack_that_breaks_plain_averaging(tmp_pa
 
 
 @pytest.mark.ray
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_attacked_run_is_identical_on_ray_and_local_executor(
     tmp_path: Path, tmp_path_factory: Any
 ) -> None:

@@ -71,7 +71,6 @@ def learnt(
     ],
     ids=repr,
 )
-@pytest.mark.nightly_after_first
 def test_clustered_fl_recovers_groups_with_opposite_labels_on_synthetic_ct(
     policy: Coordinator, model: FlatModule, start: Vector, cohorts: dict[str, Cohort]
 ) -> None:

@@ -48,7 +48,6 @@ def test_thorax_noise_map_matches_filtered_backprojection(kernel):
 @pytest.mark.slow
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("side", [128, 256, 512])
-@pytest.mark.nightly_after_first
 def test_thorax_noise_map_matches_filtered_backprojection_at_larger_sizes(kernel, side):
     check_local(kernel, side)
 

@@ -88,7 +88,6 @@ def test_token_of_an_earlier_run_or_of_the_user_does_not_open_the_jobs_api(
 @pytest.mark.parametrize(
     ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGALRM, 124)]
 )
-@pytest.mark.nightly_after_first
 def test_stop_signal_ends_a_start_that_hangs_without_another_attempt(
     number: int, code: int, scenario: Path, tmp_path: Path, short: Path
 ) -> None:
@@ -105,7 +104,6 @@ def test_stop_signal_ends_a_start_that_hangs_without_another_attempt(
 
 
 @pytest.mark.parametrize("victim", ["raylet", "gcs_server"])
-@pytest.mark.nightly_after_first
 def test_run_succeeds_in_second_attempt_if_a_process_of_ray_dies_during_the_start(
     victim: str, scenario: Path, tmp_path: Path, short: Path
 ) -> None:
@@ -125,7 +123,6 @@ def test_run_succeeds_in_second_attempt_if_a_process_of_ray_dies_during_the_star
         ("gcs_server", "running the local-only baseline"),
     ],
 )
-@pytest.mark.nightly_after_first
 def test_dead_ray_gives_e624_and_the_resumed_run_equals_an_undisturbed_one(
     victim: str, moment: str, scenario: Path, tmp_path: Path, short: Path
 ) -> None:
@@ -145,7 +142,6 @@ def test_dead_ray_gives_e624_and_the_resumed_run_equals_an_undisturbed_one(
 
 
 @pytest.mark.parametrize("victim", ["raylet", "gcs_server"])
-@pytest.mark.nightly_after_first
 def test_dead_ray_before_the_first_round_gives_e624_and_leaves_no_folder(
     victim: str, scenario: Path, tmp_path: Path, short: Path
 ) -> None:
@@ -160,7 +156,6 @@ def test_dead_ray_before_the_first_round_gives_e624_and_leaves_no_folder(
 
 
 @pytest.mark.parametrize("victim", ["raylet", "gcs_server"])
-@pytest.mark.nightly_after_first
 def test_waiting_node_ends_with_e624_and_an_exit_code_after_which_systemd_restarts_it(
     victim: str, tmp_path: Path, short: Path
 ) -> None:

@@ -190,7 +190,6 @@ MessageCipher.decrypt = note_message
     ("security", "is_encrypted"),
     [({}, True), ({"encrypt": "off"}, False)],
 )
-@pytest.mark.nightly
 def test_cluster_messages_are_encrypted_by_default_without_changing_digest(
     cluster: Cluster, security: dict[str, str], is_encrypted: bool, tmp_path: Path
 ) -> None:
@@ -236,7 +235,6 @@ def test_twins_of_failed_node_restart_elsewhere_and_failure_is_reported(
     assert len({executor.get_process_id(name) for name in lost}) == 1
 
 
-@pytest.mark.nightly
 def test_twin_pinned_to_failed_node_is_lost_while_others_finish(
     cluster: Cluster, executor: RayExecutor, tmp_path: Path
 ) -> None:
@@ -260,7 +258,6 @@ def test_twin_pinned_to_failed_node_is_lost_while_others_finish(
     assert len(outcome.of(events.TwinDone)) == 5
 
 
-@pytest.mark.nightly
 def test_run_command_exits_degraded_and_reports_reason_after_node_failure(
     cluster: Cluster, synthetic_cache: Path, tmp_path: Path
 ) -> None:

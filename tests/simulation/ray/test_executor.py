@@ -108,7 +108,6 @@ def packed(run: Toy) -> list[tuple[str, ...]]:
 @pytest.mark.parametrize(
     "pace", keep_fast([Synchronous(4.0), Asynchronous()], Asynchronous()), ids=str
 )
-@pytest.mark.nightly_after_first
 def test_ray_executor_gives_same_events_and_models_as_local_executor(
     pace: Any,
     executor: RayExecutor,
@@ -404,7 +403,7 @@ def test_remote_torch_call_raises_clean_error_on_exception_or_process_death(
         executor.run_with_torch(Stillborn(toy(FOUR)).ask)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_ray_executor_raises_when_actor_dies_at_startup_three_times(
     executor: RayExecutor, tmp_path: Path
 ) -> None:

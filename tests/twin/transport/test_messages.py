@@ -422,7 +422,7 @@ def altered_body(**changes: Any) -> bytes:
 
 @settings(deadline=None, max_examples=10_000)
 @given(data=st.data())
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_parsing_mutated_messages_uses_bounded_work_and_memory(
     data: st.DataObject,
 ) -> None:

@@ -147,7 +147,6 @@ def test_covariate_model_supports_export_and_saliency_report(run, tmp_path):
     ],
     ids=json.dumps,
 )
-@pytest.mark.nightly_after_first
 def test_covariates_are_learned_with_each_training_method(table, tmp_path, settings):
     run = train(table, tmp_path, **settings)
     model = run.twin("ct-01")

@@ -35,7 +35,6 @@ class Custom(Classification):
 @pytest.mark.parametrize(
     "task", ["regression", slow("multilabel"), slow("segmentation"), slow("detection")]
 )
-@pytest.mark.nightly_after_first
 def test_scaffold_equals_fedavg_in_first_round_only(tmp_path: Path, task: str) -> None:
     for rounds in (1, 2):
         fedavg = train(tmp_path / f"fedavg-{rounds}", task, method="fedavg", rounds=rounds)
@@ -46,7 +45,6 @@ def test_scaffold_equals_fedavg_in_first_round_only(tmp_path: Path, task: str) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", ["regression", "multilabel-head", "segmentation", "detection"])
-@pytest.mark.nightly_after_first
 def test_feddyn_ditto_and_moon_give_other_weights_than_plain_training_across_tasks(
     tmp_path: Path, task: str
 ) -> None:

@@ -49,9 +49,7 @@ def test_local_baseline_of_lda_run_also_uses_lda_head(tmp_path: Path) -> None:
     assert alone["mean"]["loss"] != pytest.approx(trained["mean"]["loss"])
 
 
-@pytest.mark.parametrize(
-    "method", ["local", "pooled", pytest.param("fedavg", marks=pytest.mark.nightly)]
-)
+@pytest.mark.parametrize("method", ["local", "pooled", "fedavg"])
 @pytest.mark.slow
 def test_explicit_shrinkage_replaces_the_ridge_penalty(method: str, tmp_path: Path) -> None:
     runs = {

@@ -174,7 +174,7 @@ def temporary() -> Iterator[Path]:
 
 @pytest.mark.ray
 @pytest.mark.parametrize("way", ["scaffold"])
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_scaffold_run_on_ray_matches_local_executor(
     way: str, runs: dict[str, CliResult], tmp_path: Path, synthetic_cache: Path, temporary: Path
 ) -> None:

@@ -81,7 +81,6 @@ def run_on(device: str, folder: Path, changes: dict[str, Any]) -> CliResult:
 
 
 @pytest.mark.parametrize("case", keep_fast(CASES, "own-network"))
-@pytest.mark.nightly_after_first
 def test_run_on_simulated_gpu_matches_cpu_results(folder: Path, case: str) -> None:
     if case.startswith("pretrained"):
         save_timm_model(folder / "tiny")

@@ -73,7 +73,6 @@ def count_elements(file: Path) -> int:
 
 
 @pytest.mark.parametrize("way", keep_fast(WAYS, "lora"))
-@pytest.mark.nightly_after_first
 def test_twin_saves_only_trained_parameters_and_export_is_self_contained(
     folder: Path, way: str
 ) -> None:
@@ -97,7 +96,6 @@ def test_twin_saves_only_trained_parameters_and_export_is_self_contained(
 @pytest.mark.slow
 @pytest.mark.parametrize("format", ["torch", "torchscript", "onnx"])
 @pytest.mark.parametrize("library", ["timm", "transformers"])
-@pytest.mark.nightly_after_first
 def test_lora_model_with_ct_windows_and_resizing_can_be_exported(
     folder: Path, library: str, format: str
 ) -> None:

@@ -17,7 +17,6 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow]
 ROUNDS, STEPS = 60, 2
 
 
-@pytest.mark.nightly
 def test_dp_sgd_run_on_ray_matches_local_executor(tmp_path: Path, short: Path) -> None:
     file = write_private_scenario(tmp_path)
     on_ray = finished(file, out=tmp_path / "ray", temporary=short)
@@ -26,7 +25,6 @@ def test_dp_sgd_run_on_ray_matches_local_executor(tmp_path: Path, short: Path) -
     assert on_ray.summary["privacy"] == local.summary["privacy"]
 
 
-@pytest.mark.nightly
 def test_privacy_budget_counts_steps_repeated_after_sigkill_and_resume(
     tmp_path: Path, short: Path
 ) -> None:

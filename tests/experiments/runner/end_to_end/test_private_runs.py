@@ -223,7 +223,6 @@ TASKS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", TASKS)
-@pytest.mark.nightly_after_first
 def test_every_task_trains_with_dp_sgd_and_can_be_audited(task: str, tmp_path: Path) -> None:
     base = {"seed": 1, "rounds": 1, "topology": {"use": "complete", "twins": 2}}
     base |= {"training": {"batch": 8, "steps": 2, "lr": 0.001}, "privacy": {"epsilon": 8}}

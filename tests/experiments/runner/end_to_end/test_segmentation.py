@@ -112,7 +112,6 @@ def test_segmentation_run_warm_starts_from_saved_model(run: Run) -> None:
     ids=["int8", "push-sum", "crash", "volumes"],
 )
 @pytest.mark.slow
-@pytest.mark.nightly_after_first
 def test_segmentation_run_completes_with_quantization_push_sum_crash_or_3d_patches(
     run: Run, changes: dict[str, Any]
 ) -> None:

@@ -286,7 +286,7 @@ def test_plan_command_describes_pretraining_stage(target: Path) -> None:
 
 
 @pytest.mark.ray
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_two_stage_run_on_ray_matches_local_executor(
     run_target: CliResult, target: Path, place: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -152,7 +152,6 @@ def test_regmean_merge_equals_least_squares_fit_to_local_layers(make: Make, tmp_
 @pytest.mark.parametrize(
     "network", ["compact", slow("test_vit"), slow("test_efficientnet"), slow("dinov2")]
 )
-@pytest.mark.nightly_after_first
 def test_regmean_tree_and_server_aggregation_give_same_encoder(
     make: Make, tmp_path: Path, network: str
 ) -> None:
@@ -279,7 +278,6 @@ def test_held_out_domain_receives_shared_encoder_without_influencing_it(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("network", ["compact", "test_resnet", "test_vit"])
-@pytest.mark.nightly_after_first
 def test_masked_image_pretraining_transfers_to_shared_encoder_and_new_site(
     make: Make, tmp_path: Path, network: str
 ) -> None:

@@ -136,7 +136,6 @@ VARIANTS = {
 
 
 @pytest.mark.parametrize("variant", keep_fast(VARIANTS, "secure_sum"))
-@pytest.mark.nightly_after_first
 def test_study_level_labels_suffice_to_learn_single_slice_finding(
     data: dict[str, Any], tmp_path: Path, variant: str
 ) -> None:

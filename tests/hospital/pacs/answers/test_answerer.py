@@ -66,7 +66,6 @@ def read_remarks(answer: Dataset) -> str:
 
 
 @pytest.mark.parametrize("kind", [KINDS[0], *map(make_slow, KINDS[1:-1])])
-@pytest.mark.nightly_after_first
 def test_dicom_report_values_match_offline_prediction(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str
 ) -> None:
@@ -148,7 +147,6 @@ def test_dicom_report_flags_out_of_distribution_input(
 
 
 @pytest.mark.parametrize("kind", [*map(make_slow, KINDS[:-1]), KINDS[-1]])
-@pytest.mark.nightly_after_first
 def test_dicom_prediction_flags_miscalibrated_scan_for_each_task(
     logged_store: LoggedStore, tmp_path: Path, kind: str
 ) -> None:
@@ -198,7 +196,6 @@ def test_dicom_report_flags_series_from_quarantined_scanner(
     ],
     ids=range(4),
 )
-@pytest.mark.nightly_after_first
 def test_dicom_prediction_preserves_non_ascii_patient_names(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str, charset: Any, name: str
 ) -> None:

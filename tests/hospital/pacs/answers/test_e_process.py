@@ -35,13 +35,13 @@ def share_stopped(stream: Stream, streams: int) -> float:
     return float(np.mean(np.isfinite(delays) & (delays > 0)))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HONEST)
 def test_at_most_5_percent_of_honest_models_are_stopped(name: str) -> None:
     assert share_stopped(HONEST[name], 500) <= ABOVE_LEVEL.get(name, 0.05)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FAILING)
 def test_failing_models_are_stopped(name: str) -> None:
     assert share_stopped(FAILING[name], 500) >= HARD.get(name, 0.9)

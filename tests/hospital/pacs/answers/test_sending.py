@@ -365,7 +365,6 @@ def test_prediction_service_propagates_background_thread_error(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["classifier", "segmentation"])
-@pytest.mark.nightly_after_first
 def test_prediction_service_neither_imports_torch_nor_prints_patient_data(
     logged_store: LoggedStore,
     pacs: Pacs,

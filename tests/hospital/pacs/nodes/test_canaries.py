@@ -52,7 +52,7 @@ def make_bad_objects(image: Dataset) -> list[Dataset]:
     return objects
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_patient_identifiers_do_not_leak_into_messages_logs_or_output_files(
     tmp_path: Path, tap: Tap, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,7 +11,7 @@ import pytest
 from tests.support.hosts.namespaces import ROOT
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_hospital_demo_runs_end_to_end(tmp_path: Path) -> None:
     command = sys.executable, "-m", "examples.hospital", "--pacs=builtin", f"--out={tmp_path}"
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

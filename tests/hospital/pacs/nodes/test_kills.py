@@ -73,7 +73,7 @@ def send_until_killed(site: WatchedSite, objects: list[Dataset]) -> list[Dataset
     return objects[max(len(objects) - len(left) - 1, 0) :] if left else objects[-1:]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_repeated_node_kills_neither_lose_nor_duplicate_studies_or_predictions(
     tmp_path: Path, tap: Tap
 ) -> None:

@@ -58,7 +58,7 @@ def kill_in_a_sum(sites: Sequence[PrivateSite], victim: PrivateSite, *order: obj
     assert node.returncode == -signal.SIGKILL
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_node_kills_in_secure_aggregation_cause_no_double_or_unaccounted_release(
     sites: list[PrivateSite],
 ) -> None:

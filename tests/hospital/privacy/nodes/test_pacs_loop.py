@@ -37,7 +37,7 @@ def withdraw_released_patient(site: PrivateSite) -> None:
     site.studies.remove(study)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_continual_dp_releases_patients_once_and_withdrawal_changes_only_local_head(
     sites: list[PrivateSite],
 ) -> None:

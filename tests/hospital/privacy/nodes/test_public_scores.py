@@ -14,7 +14,7 @@ from tests.support.hospital.privacy_sites import PrivateSite, federate_privately
 from tests.support.hospital.releases import check_releases
 from tests.support.hosts.namespaces import ROOT
 
-pytestmark = pytest.mark.nightly
+pytestmark = pytest.mark.slow
 PATIENTS = 50
 
 

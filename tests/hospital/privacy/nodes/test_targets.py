@@ -20,7 +20,7 @@ from tests.support.hospital.pacs_results import read_values
 from tests.support.hospital.pacs_sites import fetch_answers
 from tests.support.hospital.privacy_sites import PrivateSite, get_shared_heads, wait_for_rest
 
-pytestmark = [pytest.mark.slow, pytest.mark.nightly]
+pytestmark = pytest.mark.slow
 
 PATIENTS = 70  # so that ten of them train, and enough validate to beat chance
 DOSES = {"native": 0, "contrast": 80}

@@ -32,7 +32,7 @@ from tests.support.hospital.privacy_sites import PrivateSite, get_shared_heads
 from tests.support.hospital.releases import check_releases
 from tests.support.hospital.watched import KILL_FILE
 
-pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("watched_nodes")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("watched_nodes")]
 
 NAMES = "north", "south", "east", "west"
 DEADLINE = 4

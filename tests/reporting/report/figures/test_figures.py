@@ -224,7 +224,6 @@ def test_confusion_matrix_stays_readable_with_long_class_names(count):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("twins", "rounds"), [(1, 1), (2, 2), (24, 12), (64, 20), (130, 4)])
-@pytest.mark.nightly_after_first
 def test_every_figure_is_readable_with_few_and_many_twins(tmp_path, twins, rounds):
     for name, figure in list_figures(save(tmp_path, twins=twins, rounds=rounds)).items():
         if "/" not in name:
