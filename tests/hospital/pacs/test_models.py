@@ -28,6 +28,7 @@ from p2pftl.hospital.pacs.models import (
     roll_back_model,
 )
 from p2pftl.learning.networks.model_file import encode_card, hash_tensors, name_backbone_file
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.experiments.trained_models import train
 from tests.support.hospital.answering import (
@@ -35,7 +36,6 @@ from tests.support.hospital.answering import (
     LoggedStore,
     Trained,
     logged_store,
-    make_slow,
     take_for_proven,
     trained,
 )
@@ -111,9 +111,7 @@ def test_regression_model_with_lower_error_replaces_deployed_model(
     assert get_scores(logged_store, farther) == (23.5, 3.5, False)
 
 
-@pytest.mark.parametrize(
-    "case", ["no patients", "one class", "not a number", make_slow("no AUROC")]
-)
+@pytest.mark.parametrize("case", ["no patients", "one class", "not a number", slow("no AUROC")])
 def test_model_is_not_deployed_without_usable_validation_score(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, case: str
 ) -> None:

@@ -32,12 +32,9 @@ from tests.support.hospital.site_link import add_to_cohort
 TWIN = "ct-01"
 
 
-def make_slow(value: str) -> Any:
-    """Return a parameter for which another model has to be trained."""
-    return slow(value)
-
-
-VOLUME, SEGMENTATION = map(make_slow, ("volume", "segmentation"))
+# These cases are slow because another model has to be trained.
+VOLUME = slow("volume")
+SEGMENTATION = slow("segmentation")
 
 
 @dataclass(frozen=True)

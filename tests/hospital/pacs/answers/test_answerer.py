@@ -35,7 +35,6 @@ from tests.support.hospital.answering import (
     VOLUME,
     LoggedStore,
     Trained,
-    make_slow,
     train_model,
     write_images,
 )
@@ -65,7 +64,7 @@ def read_remarks(answer: Dataset) -> str:
     return str(answer.get("ImageComments", "")) + " ".join(texts)
 
 
-@pytest.mark.parametrize("kind", [KINDS[0], *map(make_slow, KINDS[1:-1])])
+@pytest.mark.parametrize("kind", [KINDS[0], *map(slow, KINDS[1:-1])])
 def test_dicom_report_values_match_offline_prediction(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str
 ) -> None:
@@ -146,7 +145,7 @@ def test_dicom_report_flags_out_of_distribution_input(
     assert logged_store.store.query("SELECT is_unusual FROM answers")[0][0] == (flag == "yes")
 
 
-@pytest.mark.parametrize("kind", [*map(make_slow, KINDS[:-1]), KINDS[-1]])
+@pytest.mark.parametrize("kind", [*map(slow, KINDS[:-1]), KINDS[-1]])
 def test_dicom_prediction_flags_miscalibrated_scan_for_each_task(
     logged_store: LoggedStore, tmp_path: Path, kind: str
 ) -> None:
@@ -185,7 +184,7 @@ def test_dicom_report_flags_series_from_quarantined_scanner(
     assert logged_store.store.query("SELECT in_quarantine FROM answers")[0][0] == is_marked
 
 
-@pytest.mark.parametrize("kind", ["classifier", slow(VOLUME), slow(SEGMENTATION)])
+@pytest.mark.parametrize("kind", ["classifier", VOLUME, SEGMENTATION])
 @pytest.mark.parametrize(
     ("charset", "name"),
     [
@@ -210,7 +209,7 @@ def test_dicom_prediction_preserves_non_ascii_patient_names(
     assert not has_own_umlaut or "p(Läsion)" in read_values(answer)
 
 
-@pytest.mark.parametrize("kind", ["classifier", slow(VOLUME), slow(SEGMENTATION)])
+@pytest.mark.parametrize("kind", ["classifier", VOLUME, SEGMENTATION])
 @pytest.mark.parametrize(
     ("charset", "name"),
     [

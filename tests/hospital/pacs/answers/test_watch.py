@@ -32,11 +32,11 @@ from p2pftl.hospital.pacs.training_data import select_series
 from p2pftl.hospital.pacs.watch.history import read_labelled_answers, summarize_answers
 from p2pftl.hospital.pacs.watch.masks import score_new_masks
 from p2pftl.hospital.pacs.watch.stops import AnswerWatch
+from tests.support.cases import slow
 from tests.support.hospital.answering import (
     TWIN,
     LoggedStore,
     Trained,
-    make_slow,
     take_for_proven,
     write_images,
 )
@@ -251,7 +251,7 @@ def test_labels_of_another_experiment_do_not_judge_answers(logged_store: LoggedS
     assert not read_labelled_answers(logged_store.store, TWIN)
 
 
-@pytest.mark.parametrize("kind", ["classifier", *map(make_slow, ("regression", "multilabel"))])
+@pytest.mark.parametrize("kind", ["classifier", *map(slow, ("regression", "multilabel"))])
 def test_watch_reads_the_values_that_were_sent(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str
 ) -> None:
