@@ -65,7 +65,8 @@ EXEMPT = {
     ("knowledge", "predictions"): {"public"},
 }
 PRECONDITIONS = {
-    "asynchronous": ["rounds=3"],  # the first and the last round discount no update
+    # Only the rounds between the first and the last discount updates.
+    "asynchronous": ["rounds=3", "twins.ct-03.speed=0.2"],
     "clustered": ["cloud.after=0", "cloud.eps1=99", "cloud.gamma=0"],
 }
 """Settings that bring about the situation in which a policy's options act."""
