@@ -129,8 +129,10 @@ def _list_unused_merge_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, ...
     if (has_teachers and not scenario.public_predictions) or scenario.device:
         return
     if scenario.cloud and scenario.cloud.every == 1 and not scenario.incidents:
-        keys = ("aggregator", "mixing", "pace.max_staleness", "pace.power")
-        yield keys, "the server's model replaces each merge (see `cloud.every`)"
+        reason = "the server's model replaces each merge (see `cloud.every`)"
+        yield ("aggregator", "mixing", "pace.max_staleness", "pace.power"), reason
+        if not scenario.pace.lockstep:
+            yield ("pace.deadline",), reason
     if not scenario.aggregator.uses_mixing_weights:
         yield ("mixing", "pace.power"), "this aggregator uses no mixing weights"
     if scenario.mixing.needs_device:

@@ -108,6 +108,15 @@ def test_clustered_run_too_short_to_form_clusters_warns_that_clustering_is_ignor
     assert is_noted("clustering", list_ignored_settings(load_scenario(file))) == expected
 
 
+@pytest.mark.parametrize(("every", "expected"), [(1, True), (2, False)])
+def test_asynchronous_deadline_is_reported_as_ignored_if_the_server_ends_every_round(
+    tmp_path: Path, every: int, expected: bool
+) -> None:
+    pace = {"use": "asynchronous", "deadline": 5}
+    file = write_textbook_scenario(tmp_path, method="hybrid", cloud={"every": every}, pace=pace)
+    assert is_noted("pace.deadline", list_ignored_settings(load_scenario(file))) == expected
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_every_plugin_option_affects_the_run_or_is_reported_as_ignored(
