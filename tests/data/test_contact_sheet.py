@@ -15,6 +15,7 @@ from p2pftl.data.sources.boxes import CocoBoxes
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.geometry import Array
+from tests.support.cases import slow
 from tests.support.data.mask_pictures import make_picture, save
 
 RARE = (200, 30, 90)
@@ -30,7 +31,7 @@ def count_pixels(sheet: Array, colour: tuple[int, int, int]) -> int:
     return int((sheet == colour).all(2).sum())
 
 
-@pytest.mark.parametrize("targets", [(), ("finding",)])
+@pytest.mark.parametrize("targets", [(), slow(("finding",))])
 def test_sheet_is_private_and_shows_a_rare_label_in_colour(
     tmp_path: Path, targets: tuple[str, ...]
 ) -> None:
@@ -49,6 +50,7 @@ def test_sheet_is_private_and_shows_a_rare_label_in_colour(
     assert tmp_path.stat().st_mode & 0o777 == 0o755
 
 
+@pytest.mark.slow
 def test_sheet_outlines_a_structure_that_one_case_has(tmp_path: Path) -> None:
     for k in range(60):
         pixels, mask = make_picture(k)

@@ -31,7 +31,7 @@ from tests.fault_simulator.scenario import (
     ONE_WAY_SEEDS,
 )
 from tests.fault_simulator.simulate import check_seed
-from tests.support.cases import slow
+from tests.support.cases import keep_fast, slow
 
 FOUND = {
     337: "a twin that died in its last round continued in the past of the others",
@@ -46,7 +46,7 @@ FOUND = {
 }
 
 
-@pytest.mark.parametrize("seed", FOUND)
+@pytest.mark.parametrize("seed", keep_fast(FOUND, 337, 688, 6035))
 def test_fault_simulation_passes_on_regression_seeds(seed: int) -> None:
     assert check_seed(seed) is None, FOUND[seed]
 
@@ -56,16 +56,14 @@ def test_protocol_invariants_hold_under_random_faults() -> None:
     assert not [failure for seed in range(1000, 1300) if (failure := check_seed(seed))]
 
 
-@pytest.mark.parametrize("count", [3, slow(50)])
 @pytest.mark.parametrize(
     "seeds",
     [ONE_WAY_SEEDS, CUSTOM_EXCHANGE_SEEDS, LOSSY_HYBRID_SEEDS],
     ids=["one-way graph", "custom exchange", "lossy hybrid"],
 )
-def test_protocol_invariants_hold_in_each_family_under_random_faults(
-    seeds: range, count: int
-) -> None:
-    assert not [failure for seed in seeds[:count] if (failure := check_seed(seed))]
+@pytest.mark.slow
+def test_protocol_invariants_hold_in_each_family_under_random_faults(seeds: range) -> None:
+    assert not [failure for seed in seeds[:50] if (failure := check_seed(seed))]
 
 
 @pytest.mark.parametrize("offset", [14, slow(29), slow(33), slow(37)])

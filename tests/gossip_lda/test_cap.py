@@ -21,7 +21,6 @@ from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.lda_provenance import RecordTracker
 from p2pftl.topology.topologies import Ring
 from p2pftl.twin.security.keys import KeyStore
-from tests.support.cases import slow
 from tests.support.learning.blobs import blobs
 from tests.support.policies.lda_sites import draw_site, fit_pooled, get_head, get_last, make_sites
 from tests.support.toys import simulate
@@ -96,10 +95,11 @@ def test_refused_record_does_not_raise_the_cap() -> None:
     ("suspects", "large", "capped"),
     [
         ("name", ("ct-02",), ("ct-02",)),
-        slow("name", ("ct-02", "ct-04"), ("ct-02", "ct-04")),
-        slow("ignore", ("ct-02",), ()),
+        ("name", ("ct-02", "ct-04"), ("ct-02", "ct-04")),
+        ("ignore", ("ct-02",), ()),
     ],
 )
+@pytest.mark.slow
 def test_twins_agree_on_capped_head_and_say_that_it_is_not_pooled(
     suspects: str, large: tuple[str, ...], capped: tuple[str, ...], tmp_path: Path
 ) -> None:

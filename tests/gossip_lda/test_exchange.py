@@ -88,7 +88,8 @@ def test_gossip_lda_matches_centralised_lda_after_one_round(graph: str, tmp_path
     assert_pooled(simulate(run, tmp_path), draw_all(run))
 
 
-@pytest.mark.parametrize("graph", ["ring", slow("complete"), slow("exponential")])
+@pytest.mark.parametrize("graph", ["ring", "complete", "exponential"])
+@pytest.mark.slow
 def test_gossip_lda_delivers_statistics_once_per_pair_of_twins(
     graph: str, deliveries: list[str], tmp_path: Path
 ) -> None:
@@ -146,6 +147,7 @@ def test_gossip_lda_run_with_restarts_matches_uninterrupted_run(tmp_path: Path) 
     )
 
 
+@pytest.mark.slow
 def test_gossip_lda_late_joiner_gets_statistics_from_finished_peers(
     tmp_path: Path,
 ) -> None:
@@ -155,6 +157,7 @@ def test_gossip_lda_late_joiner_gets_statistics_from_finished_peers(
     assert (last["ct-02"].used, last["ct-02"].missing) == (7, ("ct-01",))
 
 
+@pytest.mark.slow
 def test_gossip_lda_keeps_statistics_of_offline_twin(tmp_path: Path) -> None:
     run = make_sites(incidents=[Outage("ct-01", 3.0, 1000.0)], rounds=6, round_seconds=2.0)
     assert_pooled(simulate(run, tmp_path), draw_all(run))
@@ -171,12 +174,14 @@ def test_gossip_lda_replaces_old_statistics_with_newer_version(
     assert len(deliveries) == 8 * 8 + 8
 
 
+@pytest.mark.slow
 def test_gossip_lda_update_in_last_round_reaches_farthest_twin(tmp_path: Path) -> None:
     studies = {"ct-01": lambda round: draw_site("ct-01", 20 + round)}
     run = make_sites(Line(twins=6), studies=studies, rounds=3)
     assert_pooled(simulate(run, tmp_path), [*draw_all(run, but="ct-01"), draw_site("ct-01", 22)])
 
 
+@pytest.mark.slow
 def test_gossip_lda_converges_in_one_round_despite_absent_member(tmp_path: Path) -> None:
     run = make_sites(incidents=[Join("ct-01", 500.0)], rounds=1)
     assert_pooled(simulate(run, tmp_path), draw_all(run, but="ct-01"), but="ct-01")

@@ -20,6 +20,7 @@ from p2pftl.learning.lda.site_rows import SiteRows
 from p2pftl.policies.pace import Synchronous
 from p2pftl.reporting.results.lda_provenance import RecordTracker
 from p2pftl.topology.topologies import Ring
+from tests.support.cases import keep_fast, slow
 from tests.support.policies.lda_sites import CENTRES, draw_site, make_sites
 from tests.support.toys import simulate
 
@@ -67,7 +68,9 @@ def measure_auroc(head: LinearHead) -> float:
 
 
 @pytest.mark.parametrize("classes", [2, 4])
-@pytest.mark.parametrize(("honest", "forgers"), [(0, 1), (1, 1), (3, 2), (30, 1), (30, 2)])
+@pytest.mark.parametrize(
+    ("honest", "forgers"), [(0, 1), slow(1, 1), (3, 2), slow(30, 1), slow(30, 2)]
+)
 def test_site_leaves_out_exactly_the_forgers_who_reverse_the_shared_head(
     classes: int, honest: int, forgers: int
 ) -> None:
@@ -79,6 +82,7 @@ def test_site_leaves_out_exactly_the_forgers_who_reverse_the_shared_head(
     assert measure_auroc(site.head) > 0.92
 
 
+@pytest.mark.slow
 def test_sites_of_eight_patients_usually_leave_out_a_forger_and_keep_honest_peers() -> None:
     honest = draw_honest(3)
     forged = {"forger": move_and_inflate(draw_rows(50, count=2000), 3.0)}
@@ -120,7 +124,7 @@ def test_small_record_with_high_leverage_is_left_out_of_a_regression() -> None:
     assert site.head[0][0, 0] > 0.9
 
 
-@pytest.mark.parametrize("classes", [REGRESSION, 2, 8])
+@pytest.mark.parametrize("classes", keep_fast([REGRESSION, 2, 8], 1))
 def test_honest_peers_are_kept_also_by_a_site_that_lacks_classes(classes: int) -> None:
     for seed in range(100, 110):
         own = draw_rows(seed, classes)

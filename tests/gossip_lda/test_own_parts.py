@@ -104,6 +104,7 @@ def test_held_out_scores_equal_those_of_a_fit_without_the_patient(classes: int) 
     np.testing.assert_allclose(scores[:2], expected, atol=2e-3)
 
 
+@pytest.mark.slow
 def test_small_site_is_not_outvoted_by_unlike_peers_and_gains_from_alike_ones() -> None:
     def measure_gains(likeness: float, strength: float, seed: int) -> list[float]:
         own = draw_rows(seed, 11, sign=strength * AXES[0])

@@ -29,7 +29,7 @@ from p2pftl.topology.topologies import Star
 from p2pftl.twin.secure_aggregation.wire import UNCANCELLED
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.twin import Twin
-from tests.support.cases import keep_fast, slow
+from tests.support.cases import slow
 from tests.support.policies import lda_sites
 from tests.support.policies.lda_sites import WIDTH, Embedded, build_lda_learner
 from tests.support.simulation.restarts import simulate_with_restarts
@@ -119,7 +119,8 @@ def charges(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return charged
 
 
-@pytest.mark.parametrize("consenting", [NAMES, slow(NAMES[2:]), slow(())])
+@pytest.mark.parametrize("consenting", [NAMES, NAMES[2:], ()])
+@pytest.mark.slow
 def test_dp_score_histogram_uses_only_consenting_sites_but_keeps_full_noise(
     consenting: tuple[str, ...], charges: list[int], totals: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -183,8 +184,9 @@ def test_score_histogram_is_not_sent_unless_privacy_budget_was_charged(
     assert count_large_messages() == 1
 
 
-@pytest.mark.parametrize("step", keep_fast(range(12), 0))
-@pytest.mark.parametrize("twin", ["ct-01", slow("ct-04")])
+@pytest.mark.parametrize("step", range(12))
+@pytest.mark.parametrize("twin", ["ct-01", "ct-04"])
+@pytest.mark.slow
 def test_crash_during_secure_aggregation_spends_each_patients_privacy_budget_once(
     step: int, twin: str, charges: list[int], tmp_path: Path
 ) -> None:
@@ -197,7 +199,7 @@ def test_crash_during_secure_aggregation_spends_each_patients_privacy_budget_onc
     assert np.bincount(charges).tolist() == [4] * 2 * PATIENTS
 
 
-@pytest.mark.parametrize("attack", ["withholds", "alters"])
+@pytest.mark.parametrize("attack", ["withholds", slow("alters")])
 def test_aggregator_that_withholds_or_alters_first_secure_sum_cannot_unmask_second(
     attack: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

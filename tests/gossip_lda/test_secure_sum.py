@@ -143,7 +143,7 @@ def test_secure_aggregation_lda_logits_match_centralised_lda(tmp_path: Path) -> 
     assert [event.members for event in outcome.of(events.SecureSumCompleted)] == [7] * 7
 
 
-@pytest.mark.parametrize(("kind", "honest"), [("private", 1), ("both", 6)])
+@pytest.mark.parametrize(("kind", "honest"), [("private", 1), slow("both", 6)])
 def test_aggregated_dp_statistics_have_expected_noise_variance(
     kind: str, honest: int, totals: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -158,7 +158,7 @@ def test_aggregated_dp_statistics_have_expected_noise_variance(
     assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 9  # site heads
 
 
-@pytest.mark.parametrize("kind", ["private", "both"])
+@pytest.mark.parametrize("kind", ["private", slow("both")])
 def test_dp_lda_message_metadata_is_independent_of_patient_data(kind: str, tmp_path: Path) -> None:
     """Other patients at ct-02 change no byte of a header but the hash, and no small payload."""
 

@@ -21,6 +21,7 @@ from p2pftl.hospital.membership.cards import MemberList
 from p2pftl.hospital.membership.federation_file import read_federation, write_federation
 from p2pftl.hospital.membership.records import Signed, format_fingerprint
 from p2pftl.hospital.membership.site import open_site
+from tests.support.cases import slow
 from tests.support.hospital.copies import copy_sites
 from tests.support.hospital.nodes import (
     SCENARIO,
@@ -216,21 +217,26 @@ def test_federation_code_runs_only_after_allowlisting_and_consent(federated_site
     ("changes", "code"),
     [
         ({"model": {"use": "subprocess.os:system"}}, codes.SITE_LIMIT),
-        ({"model": "torch.fx.graph_module:reduce_graph_module"}, codes.SITE_LIMIT),
+        slow({"model": "torch.fx.graph_module:reduce_graph_module"}, codes.SITE_LIMIT),
         ({"model": "torchvision.models:get_model"}, codes.SITE_LIMIT),
-        ({"model": {"backbone": "resnet18", "weights": "IMAGENET1K_V1"}}, codes.INVALID_FEDERATION),
-        ({"model": {"weights": "../../keys/x.safetensors"}}, codes.INVALID_FEDERATION),
+        slow(
+            {"model": {"backbone": "resnet18", "weights": "IMAGENET1K_V1"}},
+            codes.INVALID_FEDERATION,
+        ),
+        slow({"model": {"weights": "../../keys/x.safetensors"}}, codes.INVALID_FEDERATION),
         ({"topology": {"use": "file", "path": "/etc/passwd"}}, codes.INVALID_FEDERATION),
-        ({"data": SCENARIO["data"] | {"manifest": "/other/table.csv"}}, codes.INVALID_FEDERATION),
-        ({"topology": {"use": "file", "path": "$P2PFTL_DATA/x"}}, codes.INVALID_FEDERATION),
+        slow(
+            {"data": SCENARIO["data"] | {"manifest": "/other/table.csv"}}, codes.INVALID_FEDERATION
+        ),
+        slow({"topology": {"use": "file", "path": "$P2PFTL_DATA/x"}}, codes.INVALID_FEDERATION),
         ({"model": "$P2PFTL_DATA/saved"}, codes.INVALID_FEDERATION),
-        ({"sinks": [{"use": "wandb"}]}, codes.INVALID_FEDERATION),
+        slow({"sinks": [{"use": "wandb"}]}, codes.INVALID_FEDERATION),
         ({"variants": {"a": {"rounds": 1}}}, codes.INVALID_FEDERATION),
-        ({"data": 7}, codes.INVALID_FEDERATION),
-        ({"rounds": 99}, codes.INVALID_FEDERATION),  # not what the operator was shown
+        slow({"data": 7}, codes.INVALID_FEDERATION),
+        slow({"rounds": 99}, codes.INVALID_FEDERATION),  # not what the operator was shown
         ({"topology": {"use": "line", "twins": 3}}, codes.INVALID_FEDERATION),
-        ({"model": {"backbone": "squeezenet1_1"}}, codes.INVALID_FEDERATION),
-        ({"algorithm": "scaffold"}, codes.INVALID_FEDERATION),
+        slow({"model": {"backbone": "squeezenet1_1"}}, codes.INVALID_FEDERATION),
+        slow({"algorithm": "scaffold"}, codes.INVALID_FEDERATION),
     ],
 )
 def test_site_rejects_unsafe_or_undisclosed_settings_signed_by_organiser(
@@ -284,6 +290,7 @@ def test_federate_command_rejects_settings_unsupported_in_live_mode(
     assert read_error(federate(federated_sites, **changes)).startswith(code)
 
 
+@pytest.mark.slow
 def test_known_network_needs_no_entry_in_limits(federated_sites: Path) -> None:
     assert federate(federated_sites, model="torchvision.models:shufflenet_v2_x0_5").exit_code == 0
     assert check(federated_sites).exit_code == 0

@@ -116,11 +116,12 @@ def test_gateway_closes_stalled_connection(
     ("line", "header", "body"),
     [
         ("POST /probe", "Content-Length: 9", b"x"),
-        slow("POST /probe", "Connection: close", b""),
-        slow("GET /messages", "Content-Length: 9000000", bytes(1 << 20)),
+        ("POST /probe", "Connection: close", b""),
+        ("GET /messages", "Content-Length: 9000000", bytes(1 << 20)),
     ],
     ids=["slow body", "no end of TLS", "unread body"],
 )
+@pytest.mark.slow
 def test_gateway_limits_file_descriptors_per_member(
     sites: Sites, port: int, line: str, header: str, body: bytes
 ) -> None:

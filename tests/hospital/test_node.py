@@ -87,6 +87,7 @@ def test_live_nodes_with_clock_skew_produce_same_models_as_simulation(
     assert len(live.of(events.CloudMerged)) == {"cloud": 3, "secure cloud": 6}.get(kind, 0)
 
 
+@pytest.mark.slow
 def test_outbound_only_sites_exchange_models_through_relay(tmp_path: Path) -> None:
     run = make_toy(task=Large)
     sites = Sites.create(tmp_path, run.names, via={"ct-02": "ct-01", "ct-03": "ct-01"})

@@ -242,6 +242,7 @@ def test_stopped_node_resumes_despite_new_patients_and_corrupt_event_log(tmp_pat
     )
 
 
+@pytest.mark.slow
 def test_twin_below_minimum_patient_count_shares_no_class_statistics(tmp_path: Path) -> None:
     # The site's random key draws the split, so ct-01 and ct-03 need many more than the least.
     for number, count in ((1, 30), (2, 3), (3, 30)):

@@ -135,6 +135,7 @@ def test_task_option_makes_targets_of_the_columns(header, line, options, targets
     assert type(scenario.task).__name__ == ("Regression" if "age" in targets else "Multilabel")
 
 
+@pytest.mark.slow
 def test_tables_of_classes_and_masks_give_classes_and_name_the_other_table():
     for number in range(COUNT):
         write_file(Path(f"data/outlines/{number}.png"), MASK)
@@ -156,6 +157,7 @@ def test_class_that_is_never_tested_stops_until_the_classes_are_named():
     assert "found 24 images of 3 classes" in new("--classes=all", "--force")
 
 
+@pytest.mark.slow
 def test_structure_that_is_never_tested_stops_until_the_structures_are_named():
     for number in range(COUNT):
         mask = np.zeros((64, 80))

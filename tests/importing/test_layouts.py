@@ -28,6 +28,7 @@ from tests.support.data.layouts import Picture, write_file, write_images, write_
 DATA = Path("data")
 PICTURES = layouts.make_pictures()
 ALL_LAYOUTS = (*layouts.WITH_SPLITS, *layouts.WITHOUT_SPLITS, *layouts.WITH_BOXES)
+FIRST_LAYOUTS = (layouts.WITH_SPLITS[0], layouts.WITHOUT_SPLITS[0], layouts.WITH_BOXES[0])
 SMALL = ("model={use: compact}", "data.size=64")
 
 
@@ -104,7 +105,7 @@ def test_messy_data_set_layout_loads_same_data_as_clean_label_table(layout):
     assert load_cohorts(DATA) == load_cohorts(Path("clean"))
 
 
-@pytest.mark.parametrize("layout", ALL_LAYOUTS)
+@pytest.mark.parametrize("layout", keep_fast(ALL_LAYOUTS, *FIRST_LAYOUTS))
 def test_scenario_that_names_only_a_messy_folder_is_refused_until_it_is_imported(layout):
     write_dirty_and_clean(layout, PICTURES)
     before = {file: file.read_bytes() for file in DATA.rglob("*") if file.is_file()}
@@ -147,9 +148,7 @@ def test_zipped_real_radiographs_load_same_data_as_clean_label_table(layout, rad
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "layout", [layouts.kaggle_with_nested_copy, layouts.busi, layouts.coco_in_one_file]
-)
+@pytest.mark.parametrize("layout", FIRST_LAYOUTS)
 def test_training_on_messy_data_set_layout_gives_same_scores_as_clean_label_table(
     layout, radiographs
 ):
@@ -213,7 +212,7 @@ def test_patient_folder_in_two_classes_is_one_patient():
     assert len({one.patient for one in import_source(DATA).list_samples({}, 0).samples}) == 9
 
 
-@pytest.mark.parametrize("layout", [layouts.covid_radiography, layouts.darknet])
+@pytest.mark.parametrize("layout", [layouts.covid_radiography, slow(layouts.darknet)])
 def test_metadata_table_adds_patient_ids_to_class_folder_and_detection_data_sets(layout):
     layout(DATA, PICTURES)
     write_file(DATA / "meta.csv", "file,patient\n" + "\n".join(f"{n},p{n // 2}" for n in range(36)))
@@ -345,6 +344,7 @@ def test_generated_detection_config_does_not_test_on_copy_of_training_image():
 @pytest.mark.parametrize(
     ("images", "box_side", "rounds"), [(36, 0.6, 20), (400, 0.6, 11), (400, 0.1, 20)]
 )
+@pytest.mark.slow
 def test_generated_detection_config_has_fewer_rounds_for_many_images_with_big_boxes(
     images, box_side, rounds
 ):
@@ -374,6 +374,7 @@ def test_real_zero_based_voc_files_give_same_boxes_and_patients_as_coco(real_dat
     assert found[0] == found[1]
 
 
+@pytest.mark.slow
 def test_dicom_folder_with_pascal_voc_files_generates_detection_config(real_data):
     starter = write_starter_scenario("mine", data=real_data / "dicom_ct")
     assert "lesion (37)" in get_detail(starter, "classes")

@@ -160,6 +160,7 @@ def test_class_with_running_numbers_beside_one_with_patients_is_no_patient():
         "xray_boxes",
     ],
 )
+@pytest.mark.slow
 def test_real_data_without_patients_in_their_names_get_no_groups(real_data, name):
     files = sorted(filter(is_image, (real_data / name).rglob("*")))
     classes = sorted({file.parent.name for file in files})
@@ -249,6 +250,7 @@ def test_augmented_copies_share_a_part_without_counting_as_patients(tmp_path):
     assert (catalogue.group, len({one.patient for one in catalogue.samples})) == ("image", 96)
 
 
+@pytest.mark.slow
 def test_starter_for_masks_measures_only_the_training_groups(tmp_path, monkeypatch):
     root = tmp_path / "data"
     names = write(root, "{leaky}/images/ID_{p:04}_z{z}.png")

@@ -25,6 +25,7 @@ from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.shards import divide_among_twins
+from tests.support.cases import slow
 
 CASES = 10
 HIDDEN = {VoxelOutcome.BLACK, VoxelOutcome.WHITE, VoxelOutcome.COARSE}
@@ -78,7 +79,7 @@ def list_hidden(source: Any) -> set[VoxelOutcome]:
 
 
 @pytest.mark.parametrize("shift", [0, 1024])
-@pytest.mark.parametrize(("inside", "around"), [(-550, -850), (70, 30), (900, 40)])
+@pytest.mark.parametrize(("inside", "around"), [(-550, -850), (70, 30), slow(900, 40)])
 def test_window_shows_the_structure_and_its_surroundings(
     tmp_path: Path, inside: int, around: int, shift: int
 ) -> None:
@@ -89,8 +90,8 @@ def test_window_shows_the_structure_and_its_surroundings(
     assert not list_hidden(source)
 
 
-@pytest.mark.parametrize("axes", [(0, 1, 2), (2, 0, 1)])
-@pytest.mark.parametrize(("slice_mm", "context"), [(1, 2), (5, 0)])
+@pytest.mark.parametrize("axes", [(0, 1, 2), slow((2, 0, 1))])
+@pytest.mark.parametrize(("slice_mm", "context"), [(1, 2), slow(5, 0)])
 def test_spacing_and_context_follow_the_voxels_in_any_axis_order(
     tmp_path: Path, axes: tuple[int, ...], slice_mm: float, context: int
 ) -> None:
@@ -104,6 +105,7 @@ def test_spacing_and_context_follow_the_voxels_in_any_axis_order(
 @pytest.mark.parametrize(
     ("body_axes", "patch"), [((0, 2, 1), (32, 8, 32)), ((2, 1, 0), (32, 32, 8))]
 )
+@pytest.mark.slow
 def test_thick_coronal_or_sagittal_slices_get_a_3d_network(
     tmp_path: Path, body_axes: tuple[int, ...], patch: tuple[int, ...]
 ) -> None:
@@ -114,6 +116,7 @@ def test_thick_coronal_or_sagittal_slices_get_a_3d_network(
 
 
 @pytest.mark.parametrize(("side", "pixel", "balance"), [(4, 1, 0.3), (12, 3, 0.3), (80, 3.64, 0)])
+@pytest.mark.slow
 def test_large_slices_are_coarsened_to_one_patch_unless_a_structure_is_thin(
     tmp_path: Path, side: int, pixel: float, balance: float
 ) -> None:
@@ -138,7 +141,7 @@ def test_structure_on_one_side_is_not_mirrored_however_the_files_are_oriented(
     assert scenario.task.rotation == 10
 
 
-@pytest.mark.parametrize("faulty", [0, 1])
+@pytest.mark.parametrize("faulty", [0, slow(1)])
 def test_test_masks_do_not_affect_the_settings(tmp_path: Path, faulty: int) -> None:
     lines = [f"images/{k}.nii,masks/{k}.nii,patient-{k}" for k in range(CASES + faulty)]
     (tmp_path / "data").mkdir()
@@ -162,7 +165,11 @@ def test_test_masks_do_not_affect_the_settings(tmp_path: Path, faulty: int) -> N
 
 @pytest.mark.parametrize(
     ("inside", "around", "expected"),
-    [(-550, -850, {VoxelOutcome.BLACK}), (700, 400, {VoxelOutcome.WHITE}), (900, 40, set())],
+    [
+        (-550, -850, {VoxelOutcome.BLACK}),
+        slow(700, 400, {VoxelOutcome.WHITE}),
+        slow(900, 40, set()),
+    ],
 )
 def test_soft_tissue_window_warns_only_if_the_outline_is_lost(
     tmp_path: Path, inside: int, around: int, expected: set[VoxelOutcome]
@@ -215,6 +222,7 @@ def list_decoders(cache: Path) -> list[str]:
     return [folder.name for folder in cache.glob("decoded/*/Case*")]
 
 
+@pytest.mark.slow
 def test_starter_and_plan_together_read_each_volume_once(
     tmp_path: Path, cache: Path, reads: Counter[Path]
 ) -> None:
@@ -228,6 +236,7 @@ def test_starter_and_plan_together_read_each_volume_once(
     assert cached == describe_cases(replace(scenario.data.source, cache_folder=None))
 
 
+@pytest.mark.slow
 def test_starter_is_the_same_if_the_disk_holds_only_some_originals(
     tmp_path: Path, cache: Path, reads: Counter[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -244,6 +253,7 @@ def test_starter_is_the_same_if_the_disk_holds_only_some_originals(
     assert counts.count(1) == 3
 
 
+@pytest.mark.slow
 def test_starter_is_the_same_if_a_quota_refuses_the_originals(
     tmp_path: Path, cache: Path, reads: Counter[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -269,6 +279,7 @@ def test_original_is_not_used_after_its_file_changed(tmp_path: Path, cache: Path
     assert found == describe_cases(replace(source, cache_folder=None))
 
 
+@pytest.mark.slow
 def test_originals_are_deleted_after_an_interrupt(tmp_path: Path, cache: Path) -> None:
     source = make_starter(tmp_path).data.source
     with suppress(KeyboardInterrupt), source.keep_originals() as originals:

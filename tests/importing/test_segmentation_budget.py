@@ -12,6 +12,7 @@ import pytest
 from p2pftl.core.errors import UsageError
 from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import slow
 from tests.support.data.mask_pictures import save
 
 
@@ -52,7 +53,7 @@ def count_patches(scenario: Any) -> int:
 
 
 @pytest.mark.parametrize(
-    ("minutes", "levels", "rate"), [(0.05, 3, 0.01), (1, 4, 0.005), (100, 5, 0.0025)]
+    ("minutes", "levels", "rate"), [(0.05, 3, 0.01), slow(1, 4, 0.005), slow(100, 5, 0.0025)]
 )
 def test_budget_is_spent_on_patches_that_cover_an_oblong_picture(
     tmp_path: Path, minutes: float, levels: int, rate: float
@@ -111,6 +112,7 @@ def test_budget_is_refused_without_masks(tmp_path: Path) -> None:
         ({"slope": (0, 100)}, 10, False),
     ],
 )
+@pytest.mark.slow
 def test_augmentation_keeps_the_orientation_that_the_pictures_share(
     tmp_path: Path, look: dict[str, Any], rotation: int, is_mirrored: bool
 ) -> None:

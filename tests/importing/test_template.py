@@ -245,8 +245,8 @@ def test_starter_scenario_does_not_take_image_and_mask_folders_for_classes(folde
     ("folders", "levels", "classes"),
     [
         ("a b c d e", "class", 5),
-        ("east/a east/b west/a west/b", "scanner/class", 2),
-        (" ".join(f"{k}/{'ab'[k % 2]}" for k in range(10)), "patient/class", 2),
+        slow("east/a east/b west/a west/b", "scanner/class", 2),
+        slow(" ".join(f"{k}/{'ab'[k % 2]}" for k in range(10)), "patient/class", 2),
     ],
 )
 def test_new_command_reads_ambiguous_folders_as_option_says(folders, levels, classes):
@@ -280,9 +280,9 @@ def test_new_command_rejects_data_path_resembling_environment_variable(name):
     ("write", "windows"),
     [
         (lambda: write_pictures("{}/{}.png"), 0),
-        (lambda: write_dicom("{0}/{0}{1}"), 3),
+        slow(lambda: write_dicom("{0}/{0}{1}"), 3),
         (lambda: write_volumes("{1}/{0}.nii.gz"), 3),
-        (lambda: write_volumes("{1}/{0}.nii.gz", offset=1024), 0),
+        slow(lambda: write_volumes("{1}/{0}.nii.gz", offset=1024), 0),
     ],
 )
 def test_starter_classifier_uses_frozen_pretrained_backbone_and_windows_hu_data(write, windows):
@@ -396,6 +396,7 @@ def test_starter_scenario_uses_segmentation_for_volumes_with_masks(image, mask):
     assert source.read(catalogue.samples[:1]).contoured.all()
 
 
+@pytest.mark.slow
 def test_starter_scenario_reads_class_names_from_nnunet_dataset_json():
     write_volumes("imagesTr/a_{}_0000.nii.gz", "labelsTr/a_{}.nii.gz")
     labels = {"background": 0, "liver": 1, "tumour": 2}
@@ -405,6 +406,7 @@ def test_starter_scenario_reads_class_names_from_nnunet_dataset_json():
     assert_window_fits_tissues(source.window, 0)
 
 
+@pytest.mark.slow
 def test_starter_scenario_derives_class_names_from_mask_file_names():
     write_volumes("{}/ct.nii.gz", "{}/Left_lung.nii.gz")
     write_volumes("{}/ct.nii.gz", "{}/heart.nii.gz")
@@ -413,6 +415,7 @@ def test_starter_scenario_derives_class_names_from_mask_file_names():
     assert source.read(catalogue.samples[:1]).contoured.all()
 
 
+@pytest.mark.slow
 def test_starter_scenario_omits_rtstruct_names_unique_to_one_patient():
     pytest.importorskip("highdicom")
     for number in range(6):
@@ -505,16 +508,16 @@ def test_readme_workflow_compares_methods_on_image_folder_with_warnings(
     ("columns", "sizes", "expected"),
     [
         ("site", {"b": 6, "a": 8}, {"a": 8, "b": 6}),
-        ("site", {"1": 6, "no": 8}, {"1": 6, "no": 8}),
-        ("scanner", {"CT 1": 6, "CT 10": 8, "ct/1": 4}, {"CT-1": 6, "CT-10": 8, "ct-1-2": 4}),
+        slow("site", {"1": 6, "no": 8}, {"1": 6, "no": 8}),
+        slow("scanner", {"CT 1": 6, "CT 10": 8, "ct/1": 4}, {"CT-1": 6, "CT-10": 8, "ct-1-2": 4}),
         ("site", {"Zürich": 6, "cloud": 8, "北京": 4}, {"Zurich": 6, "cloud-2": 8, "site": 4}),
-        ("site", {"a": 8, "b": 6, "c": 1}, {"a": 8, "b-and-others": 7}),
-        ("site", {"a": 8, "b": 6, "c": 3, "d": 2}, {"a": 8, "b": 6, "others": 5}),
-        ("site,scanner", {"a,x": 4, "a,y": 6, "b,z": 8}, {"x": 4, "y": 6, "z": 8}),
+        slow("site", {"a": 8, "b": 6, "c": 1}, {"a": 8, "b-and-others": 7}),
+        slow("site", {"a": 8, "b": 6, "c": 3, "d": 2}, {"a": 8, "b": 6, "others": 5}),
+        slow("site,scanner", {"a,x": 4, "a,y": 6, "b,z": 8}, {"x": 4, "y": 6, "z": 8}),
         ("site,scanner", {"a,x": 4, "a,y": 6, "b,x": 8}, {"a": 10, "b": 8}),
-        ("site", {"a": 12}, None),
-        ("site", {"a": 6, "b": 6, "": 2}, None),
-        ("site", {f"{SECRET}{k}": 1 for k in range(12)}, None),
+        slow("site", {"a": 12}, None),
+        slow("site", {"a": 6, "b": 6, "": 2}, None),
+        slow("site", {f"{SECRET}{k}": 1 for k in range(12)}, None),
     ],
 )
 def test_starter_scenario_creates_twins_from_site_column_of_label_csv(columns, sizes, expected):

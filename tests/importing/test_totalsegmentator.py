@@ -81,6 +81,7 @@ def test_totalsegmentator_missing_mask_file_counts_as_unannotated(root: Path) ->
     assert cohort.contoured.tolist() == [[True, False], [True, True]]
 
 
+@pytest.mark.slow
 def test_totalsegmentator_split_rejects_tiny_site_unless_excluded(root: Path) -> None:
     source = read(root)
     with pytest.raises(DataError, match="E304"):
@@ -102,6 +103,7 @@ def test_site_column_option_groups_totalsegmentator_by_scanner(root: Path) -> No
         read(root, site_column="scanner_model")
 
 
+@pytest.mark.slow
 def test_generated_totalsegmentator_scenario_has_twins_by_institute(root: Path) -> None:
     starter = write_starter_scenario(str(root.parent / "mine"), root)
     assert "spleen" in get_detail(starter, "note")  # the given test set lacks it

@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.hospital.membership.site import create_site, open_site
 from p2pftl.scenario.load import load_scenario
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.data.ct_volume import make_volume, write_nifti
 from tests.support.data.imports import read_rows, write_rows
@@ -45,8 +46,8 @@ def list_samples(name="s.yaml"):
     ("image", "label", "content"),
     [
         ("{c}/p{p}_{z}.png", "{c}/p{p}_{z}_mask.png", MASK),
-        ("images/p{p}_{z}.png", "masks/p{p}_{z}.png", MASK),
-        ("images/p{p}_{z}.png", "labels/p{p}_{z}.txt", "0 .5 .5 .4 .4"),
+        slow("images/p{p}_{z}.png", "masks/p{p}_{z}.png", MASK),
+        slow("images/p{p}_{z}.png", "labels/p{p}_{z}.txt", "0 .5 .5 .4 .4"),
     ],
     ids=["classes", "masks", "boxes"],
 )
@@ -188,6 +189,7 @@ def test_new_file_that_the_own_table_lacks_gets_its_folder_or_an_empty_label(tem
     assert [row["label"] for row in read_rows("s.csv")[23:]] == [label] * 2
 
 
+@pytest.mark.slow
 def test_mask_that_arrives_later_completes_its_row():
     write("images/{p}{z}.png")
     write("masks/{p}{z}.png", range(11), MASK)

@@ -9,6 +9,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.importing.layouts.volume_pairs import pair_volumes
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.recognition import import_folder
+from tests.support.cases import slow
 from tests.support.data.ct_volume import make_volume, write_rtstruct, write_seg, write_series
 from tests.support.data.mask_pictures import start_source, write_volume
 
@@ -50,7 +51,7 @@ def test_several_folders_of_masks_need_a_choice():
     assert pair(*layout, folder=Path("lung_mask")) == wanted
 
 
-@pytest.mark.parametrize("image", ["ct", "case_{}_IMG_CT"])
+@pytest.mark.parametrize("image", ["ct", slow("case_{}_IMG_CT")])
 def test_files_without_named_segments_are_separate_structures(tmp_path, image):
     for k in range(3):
         hu, labels = make_volume(k)

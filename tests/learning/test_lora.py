@@ -93,6 +93,7 @@ def test_lora_targets_select_layers_by_name_suffix(tmp_path: Path) -> None:
     assert caught.value.code == codes.OUT_OF_RANGE
 
 
+@pytest.mark.slow
 def test_lora_initialisation_is_deterministic_per_seed(tmp_path: Path) -> None:
     spec, transfer = make_spec("test_resnet", tmp_path), Lora()
     first, second, other = (build_model(spec, 2, k, transfer=transfer) for k in (1, 1, 2))

@@ -237,6 +237,7 @@ def test_poisoning_detection_flags_exactly_the_attackers_among_forty_sites(
     assert find_suspects(records, Checks(None, False, {})) == attackers
 
 
+@pytest.mark.slow
 def test_honest_sites_with_few_patients_and_a_weak_signal_are_rarely_suspects() -> None:
     generator = np.random.default_rng(0)
     patients = np.arange(10).repeat(12)

@@ -27,7 +27,6 @@ from p2pftl.reporting.results.validation import describe_late_gain
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.twin.security.keys import KeyStore
-from tests.support.cases import keep_fast
 
 
 @pytest.fixture(scope="module")
@@ -60,15 +59,13 @@ def get_statistics(task, vector):
 
 @pytest.mark.parametrize(
     "settings",
-    keep_fast(
-        [
-            *({"method": name} for name in ("fedavg", "gossip", "gossip_exact", "local", "pooled")),
-            *({"method": name} for name in ("scaffold", "def_kt", "fedavgm", "gossip_robust")),
-        ],
-        {"method": "fedavg"},
-    ),
+    [
+        *({"method": name} for name in ("fedavg", "gossip", "gossip_exact", "local", "pooled")),
+        *({"method": name} for name in ("scaffold", "def_kt", "fedavgm", "gossip_robust")),
+    ],
     ids=str,
 )
+@pytest.mark.slow
 def test_head_on_standardised_features_learns_and_exports_without_statistics(
     file, tmp_path, settings
 ):

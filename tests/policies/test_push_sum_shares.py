@@ -17,6 +17,7 @@ from p2pftl.topology.incidents import Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Star
 from p2pftl.twin.merging import scale_training
+from tests.support.cases import slow
 from tests.support.toys import simulate, toy
 from tests.support.tracer import Tracer, read_trace
 
@@ -34,7 +35,7 @@ LOPSIDED = build_directed_ring(*((b, a) for a, b in combinations(NAMES, 2)))
 
 @pytest.mark.parametrize(
     ("graph", "is_equal"),
-    [(STAR, True), (build_directed_ring(("ct-01", "ct-03")), True), (LOPSIDED, False)],
+    [(STAR, True), slow(build_directed_ring(("ct-01", "ct-03")), True), slow(LOPSIDED, False)],
     ids=["star", "chord", "lopsided"],
 )
 def test_push_sum_shares_are_equal_or_announced(

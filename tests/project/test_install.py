@@ -119,6 +119,7 @@ def test_machine_without_gpu_gets_cpu_build_and_is_told(tmp_path: Path, indexes:
 
 
 @pytest.mark.parametrize("state", ["refusing", "silent"])
+@pytest.mark.slow
 def test_unreachable_cpu_index_gives_default_build_with_progress(
     tmp_path: Path, indexes: Indexes, state: str
 ) -> None:
@@ -130,12 +131,14 @@ def test_unreachable_cpu_index_gives_default_build_with_progress(
     assert "1 of 1" in output
 
 
+@pytest.mark.slow
 def test_pip_with_own_index_never_asks_for_cpu_build(tmp_path: Path, indexes: Indexes) -> None:
     version, _ = install(tmp_path, indexes, PIP_INDEX_URL="https://mirror.example/simple")
     assert version == "1.0"
     assert not indexes.was_cpu_index_asked
 
 
+@pytest.mark.slow
 def test_machine_with_nvidia_driver_gets_default_build(tmp_path: Path, indexes: Indexes) -> None:
     (tmp_path / "nvidia-smi").touch(0o755)
     version, _ = install(tmp_path, indexes)

@@ -26,10 +26,10 @@ ROOT = Path(__file__).parents[2]
 SCENARIOS = sorted((ROOT / "scenarios").rglob("*.yaml"))
 
 
-# those on real data read every file
 def is_slow_to_plan(path: Path) -> bool:
     """Return whether planning a scenario reads real data or otherwise takes seconds."""
-    return "$P2PFTL_DATA" in path.read_text() or path.stem.startswith(("detection", "private"))
+    is_large = path.stem.startswith(("detection", "private", "unlike"))
+    return is_large or "$P2PFTL_DATA" in path.read_text()
 
 
 @pytest.mark.parametrize(

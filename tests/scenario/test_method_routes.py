@@ -19,6 +19,7 @@ from p2pftl.scenario.methods import METHODS, identify_method
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
+from tests.support.cases import keep_fast
 from tests.support.cli.app import app
 from tests.support.scenario.scenario_files import write
 
@@ -59,7 +60,9 @@ def has_closed_form_head(scenario: Scenario) -> bool:
     return bool(scenario.knowledge and scenario.knowledge.has_closed_form_head)
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize(
+    "method", keep_fast(METHODS, "gossip", "hybrid", "fedavgm", "gossip_universal")
+)
 def test_method_name_loads_same_scenario_by_every_route(tmp_path: Path, method: str) -> None:
     file = write(tmp_path, **LDA, variants={"v": {"method": method}})
     routes = {

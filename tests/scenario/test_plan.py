@@ -39,7 +39,6 @@ from p2pftl.topology.device_incidents import HuDrift
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import DeviceFault
 from p2pftl.topology.topologies import Complete, Ring
-from tests.support.cases import keep_fast
 from tests.support.cli.app import app
 from tests.support.runs import CliResult, run_locally, write_scenario
 
@@ -121,7 +120,8 @@ PREDICTED: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("case", keep_fast(PREDICTED, "all neighbours"))
+@pytest.mark.parametrize("case", PREDICTED)
+@pytest.mark.slow
 def test_plan_predicts_messages_bytes_and_time_of_fault_free_run(
     case: str, tmp_path: Path, base: dict[str, Any]
 ) -> None:

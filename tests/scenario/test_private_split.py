@@ -16,6 +16,7 @@ from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
+from tests.support.cases import slow
 from tests.support.dirty_cohorts import make_scans, write_cohort
 
 SCENARIO = {
@@ -52,12 +53,12 @@ def locate_files(federation: Federation) -> set[tuple[str, str, str]]:
     "keys",
     [
         {},
-        {"split": "quantity"},
-        {"split": "one_class"},
+        slow({"split": "quantity"}),
+        slow({"split": "one_class"}),
         {"split": "site"},
-        {"folds": 3, "fold": 2},
-        {"folds": "sites"},
-        {"left_out_sites": ["far"]},
+        slow({"folds": 3, "fold": 2}),
+        slow({"folds": "sites"}),
+        slow({"left_out_sites": ["far"]}),
     ],
     ids=str,
 )

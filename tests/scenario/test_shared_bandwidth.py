@@ -14,7 +14,6 @@ from p2pftl.gossip_lda.calibration import STATISTICS
 from p2pftl.gossip_lda.record_store import RecordStore, SignedRecord
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from tests.support.cases import slow
 from tests.support.runs import run_locally
 from tests.support.textbook import run_scenario, write_textbook_scenario
 from tests.support.topology.traffic import assert_within_rate
@@ -44,18 +43,16 @@ UPLINKS: dict[str, dict[str, Any]] = {
 }
 
 
-def list_cases() -> list[Any]:
-    """Return all combinations. FedAvg ignores the graph, so it gets only one."""
-    cases = []
-    for method, topology, uplink in product(METHODS, TOPOLOGIES, UPLINKS):
-        if (method, topology, uplink) == ("gossip_lda", "star", "default"):
-            cases.append((method, topology, uplink))
-        elif topology == "star" or "fedavg" not in method:
-            cases.append(slow(method, topology, uplink))
-    return cases
+# FedAvg ignores the graph, so it gets only one.
+CASES = [
+    (method, topology, uplink)
+    for method, topology, uplink in product(METHODS, TOPOLOGIES, UPLINKS)
+    if topology == "star" or "fedavg" not in method
+]
 
 
-@pytest.mark.parametrize(("method", "topology", "uplink"), list_cases())
+@pytest.mark.parametrize(("method", "topology", "uplink"), CASES)
+@pytest.mark.slow
 def test_run_on_slow_links_keeps_to_all_rates_and_nobody_is_late(
     tmp_path: Path, method: str, topology: str, uplink: str
 ) -> None:

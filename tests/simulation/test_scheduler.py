@@ -425,7 +425,8 @@ def test_twin_lost_after_others_finish_is_reported_despite_pending_incident(
 
 
 @PACES
-@pytest.mark.parametrize("shuffle", keep_fast([None, 0], 0))
+@pytest.mark.parametrize("shuffle", [None, 0])
+@pytest.mark.slow
 def test_scheduler_backpressure_bounds_event_buffer_without_changing_events(
     pace: Any, shuffle: int | None, tmp_path: Path
 ) -> None:

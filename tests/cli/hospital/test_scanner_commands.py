@@ -113,6 +113,7 @@ def test_twin_qa_passes_simulated_phantom_files(demo: Path) -> None:
     assert re.findall(r"^ *(\S+) .* pass", out, re.MULTILINE) == ["0.0", "1.0"] * 2
 
 
+@pytest.mark.slow
 def test_twin_qa_deduplicates_phantoms_and_lists_bad_files_only_on_request(
     demo: Path, tmp_path: Path
 ) -> None:

@@ -10,6 +10,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.sources.boxes import CocoBoxes
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.recognition import import_folder
+from tests.support.cases import slow
 from tests.support.data import layouts
 from tests.support.data.imports import import_source
 
@@ -102,9 +103,9 @@ def test_coco_boxes_in_corner_format_are_refused_even_if_some_boxes_are_empty(tm
     ("pattern", "replacement"),
     [
         ("<annotation>", '<annotation xmlns="urn:voc">'),
-        ("(<object>.*</object>)", r"<objects>\1</objects>"),
-        ("(<object>.*</object>)", r"\1\1"),
-        ("nodule", "Nodule"),
+        slow("(<object>.*</object>)", r"<objects>\1</objects>"),
+        slow("(<object>.*</object>)", r"\1\1"),
+        slow("nodule", "Nodule"),
     ],
 )
 def test_pascal_voc_format_variants_give_same_boxes(tmp_path, pattern, replacement):

@@ -15,6 +15,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.data.sources.images import Images
+from tests.support.cases import slow
 from tests.support.data.hospital import draw_slice, make_enhanced, make_slice, save
 from tests.support.data.image_folders import folder
 from tests.support.data.voc import VOC
@@ -108,7 +109,7 @@ def write_coco(file: Path, orientation: int, drawn_on: str, width: int = 32) -> 
     return CocoBoxes(str(file.parent), str(file.with_suffix(".json")), size=64)
 
 
-@pytest.mark.parametrize("suffix", ["png", "jpg", "tif"])
+@pytest.mark.parametrize("suffix", ["png", "jpg", slow("tif")])
 @pytest.mark.parametrize("drawn_on", ["upright", "stored"])
 def test_coco_boxes_follow_exif_rotation_or_raise_when_ambiguous(
     tmp_path: Path, drawn_on: str, suffix: str

@@ -12,6 +12,7 @@ import pytest
 from p2pftl.data.cache import decode_cache, workers
 from p2pftl.data.volumes.case_reader import CaseReader
 from p2pftl.data.volumes.volume_reader import BYTES_PER_VOXEL, VolumeFiles
+from tests.support.cases import slow
 from tests.support.data.ct_volume import make_volume, write_nifti, write_series
 from tests.support.data.imports import list_patient_folders
 from tests.support.data.mask_pictures import write_volume
@@ -19,7 +20,9 @@ from tests.support.data.mask_pictures import write_volume
 READER = CaseReader({}, automatic_masks=False)
 
 
-@pytest.mark.parametrize(("room", "expected"), [(0, 1), (1.99, 1), (2, 2), (3.5, 3), (100, 4)])
+@pytest.mark.parametrize(
+    ("room", "expected"), [(0, 1), slow(1.99, 1), (2, 2), slow(3.5, 3), slow(100, 4)]
+)
 def test_only_as_many_workers_start_as_can_hold_the_largest_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: float, expected: int
 ) -> None:

@@ -10,6 +10,7 @@ import SimpleITK
 from p2pftl.core.errors import DataError
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.volumes.formats import read_volume_file
+from tests.support.cases import slow
 from tests.support.data.ct_volume import make_volume
 from tests.support.data.mask_pictures import start_source, write_volume
 
@@ -25,7 +26,7 @@ def read_masks(data: Path) -> tuple[Any, list[Any]]:
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
-@pytest.mark.parametrize("names", [("p{}/ct", "p{}/mask"), ("images/{}", "masks/{}")])
+@pytest.mark.parametrize("names", [("p{}/ct", "p{}/mask"), slow(("images/{}", "masks/{}"))])
 def test_oblique_volume_is_read_like_its_nifti_file(
     tmp_path: Path, suffix: str, names: tuple[str, str]
 ) -> None:

@@ -10,6 +10,7 @@ from PIL import Image
 from p2pftl.data.volumes.formats import read_volume_file
 from p2pftl.data.volumes.mask_style import declare_mask_style
 from p2pftl.data.volumes.mask_writer import delete_earlier_masks, write_masks
+from tests.support.cases import slow
 from tests.support.data.ct_volume import make_volume
 from tests.support.data.mask_pictures import (
     COLOURS,
@@ -38,9 +39,9 @@ def write_perfect_prediction(data: Path) -> dict[str, str]:
     "encode",
     [
         np.array([0, 255, 255], np.uint8).take,
-        np.array([0, 900, 5], np.uint16).take,
+        slow(np.array([0, 900, 5], np.uint16).take),
         COLOURS.__getitem__,
-        with_palette,
+        slow(with_palette),
     ],
 )
 def test_perfect_prediction_equals_the_mask_picture(
@@ -66,7 +67,8 @@ def test_structures_from_separate_files_get_separate_files(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("image", "mask"), [("nii", "nii"), ("mhd", "mhd"), ("nii.gz", "nrrd"), ("mha", "nii.gz")]
+    ("image", "mask"),
+    [("nii", "nii"), slow("mhd", "mhd"), slow("nii.gz", "nrrd"), slow("mha", "nii.gz")],
 )
 def test_perfect_prediction_equals_the_mask_volume(tmp_path: Path, image: str, mask: str) -> None:
     for k in range(2):

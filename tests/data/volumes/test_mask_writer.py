@@ -62,6 +62,7 @@ def test_written_dicom_seg_includes_nested_lesion_in_organ_segment(tmp_path: Pat
 
 
 @pytest.mark.parametrize("name", ["ct.nii", "series"])
+@pytest.mark.slow
 def test_writing_many_structures_does_not_hold_a_volume_for_each(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:

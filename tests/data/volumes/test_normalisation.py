@@ -19,6 +19,7 @@ from p2pftl.data.volumes.volume_reader import VolumeFiles, describe_volume_scan,
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.validation.evaluation import evaluate_model
+from tests.support.cases import slow
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
 from tests.support.data.imports import write_folder_table
 from tests.support.data.mask_pictures import make_picture, save, start_source
@@ -102,11 +103,11 @@ def test_fixed_window_on_mixed_scales_always_advises_per_image(tmp_path: Path) -
     ("convert", "is_normalised"),
     [
         (lambda hu, k: (hu + 200).astype(np.uint16) * (1 + 9 * k), True),
-        (lambda hu, _: (hu / 100).astype(np.float32), True),
+        slow(lambda hu, _: (hu / 100).astype(np.float32), True),
         (lambda hu, _: (hu + 200).astype(np.float32) / 1e5, True),
-        (lambda hu, _: (hu + 1024).astype(np.uint16), False),
+        slow(lambda hu, _: (hu + 1024).astype(np.uint16), False),
         (lambda hu, _: (hu.astype(np.int32) + 2**15).astype(np.uint16), False),
-        (lambda hu, _: (hu + 100).astype(np.uint8), False),
+        slow(lambda hu, _: (hu + 100).astype(np.uint8), False),
     ],
     ids=["16 bits", "z-scores", "tiny", "HU + 1024", "HU + 32768", "8 bits"],
 )

@@ -16,6 +16,7 @@ from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.picture_masks import read_picture_mask
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.starter.template import write_starter_scenario
+from tests.support.cases import slow
 from tests.support.data.imports import get_detail, import_source
 from tests.support.data.mask_pictures import (
     COLOURS,
@@ -44,24 +45,24 @@ def make_source(path: Path, **keys: Any) -> Volumes:
     ("image", "mask"),
     [
         ("images/{}.png", "masks/{}.png"),
-        ("set with masks/frames/{}.tif", "set with masks/Ground Truth/{}.png"),
-        ("{}.png", "{}_mask.png"),
+        slow("set with masks/frames/{}.tif", "set with masks/Ground Truth/{}.png"),
+        slow("{}.png", "{}_mask.png"),
         ("images/seg_{}.png", "masks/seg_{}.png"),
-        ("img_{}.png", "mask_{}.png"),
-        ("CXR_png/a_{}.png", "masks/a_{}_mask.png"),
-        ("2d_images/ID_{}.tif", "2d_masks/ID_{}.tif"),
+        slow("img_{}.png", "mask_{}.png"),
+        slow("CXR_png/a_{}.png", "masks/a_{}_mask.png"),
+        slow("2d_images/ID_{}.tif", "2d_masks/ID_{}.tif"),
         ("train_images/{}.png", "train_labels/{}.png"),
-        ("case{}/image.png", "case{}/mask.png"),
-        ("case{}/image.png", "case{}/{name}.png"),
-        ("patient{half}/images/{rest}.png", "patient{half}/masks/{rest}.png"),
+        slow("case{}/image.png", "case{}/mask.png"),
+        slow("case{}/image.png", "case{}/{name}.png"),
+        slow("patient{half}/images/{rest}.png", "patient{half}/masks/{rest}.png"),
         ("images/p{half}/{rest}.png", "masks/p{half}/{rest}.png"),
-        ("images/{}.png", "masks/{name}/{}.png"),
-        ("images/{}.png", "{name} masks/{}.png"),
-        ("images/{}.png", "{name}/{}.png"),
+        slow("images/{}.png", "masks/{name}/{}.png"),
+        slow("images/{}.png", "{name} masks/{}.png"),
+        slow("images/{}.png", "{name}/{}.png"),
         ("images/{}.png", "masks/{}_{name}.png"),
-        ("{}.png", "{}_{name}_mask.png"),
-        ("images/images/ID{half}_{rest}.png", "masks/masks/ID{half}_mask_{rest}.png"),
-        ("volume-{half}_{rest}.png", "segmentation-{half}_{name}mask_{rest}.png"),
+        slow("{}.png", "{}_{name}_mask.png"),
+        slow("images/images/ID{half}_{rest}.png", "masks/masks/ID{half}_mask_{rest}.png"),
+        slow("volume-{half}_{rest}.png", "segmentation-{half}_{name}mask_{rest}.png"),
     ],
 )
 def test_each_layout_pairs_pictures_with_their_own_masks(
@@ -82,15 +83,15 @@ def shuffle_palette(mask: Any) -> Image.Image:
     ("suffix", "encode", "errors"),
     [
         ("png", lambda mask: mask * 127, 0),
-        ("png", lambda mask: mask.astype(np.uint16) * 1000, 0),
-        ("png", lambda mask: np.dstack([mask] * 3), 0),
+        slow("png", lambda mask: mask.astype(np.uint16) * 1000, 0),
+        slow("png", lambda mask: np.dstack([mask] * 3), 0),
         ("png", lambda mask: mask.repeat(2, 0).repeat(2, 1), 0),
-        ("png", with_palette, 0),
-        ("png", shuffle_palette, 0),
+        slow("png", with_palette, 0),
+        slow("png", shuffle_palette, 0),
         ("png", COLOURS.__getitem__, 0),
-        ("png", lambda mask: Image.fromarray(mask * 127).resize((144, 120)), 0.005),
-        ("jpg", lambda mask: mask * 127, 0),
-        ("jpg", COLOURS.__getitem__, 0.02),
+        slow("png", lambda mask: Image.fromarray(mask * 127).resize((144, 120)), 0.005),
+        slow("jpg", lambda mask: mask * 127, 0),
+        slow("jpg", COLOURS.__getitem__, 0.02),
     ],
 )
 def test_each_encoding_gives_the_drawn_labels(
@@ -159,8 +160,8 @@ def test_zip_file_and_table_give_the_same_masks(tmp_path: Path) -> None:
     ("images", "masks", "pixels"),
     [
         ("{}_images", "{}_masks", PIXELS),
-        ("X_{}", "y_{}", PIXELS[..., None] / 255),
-        ("{}_imgs", "{}_labels", PIXELS[:, None].repeat(3, 1)),
+        slow("X_{}", "y_{}", PIXELS[..., None] / 255),
+        slow("{}_imgs", "{}_labels", PIXELS[:, None].repeat(3, 1)),
     ],
 )
 def test_archive_without_train_trains_on_val(
@@ -215,7 +216,7 @@ def test_nnunet_pictures_get_the_names_of_their_labels(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["{role}/case{}_{}.png", "p{}/{role}/{}.png", "case{}_slice{}.npz"]
+    "name", ["{role}/case{}_{}.png", slow("p{}/{role}/{}.png"), slow("case{}_slice{}.npz")]
 )
 @pytest.mark.parametrize("is_private", [False, True])
 def test_slices_of_a_patient_are_grouped_by_their_names(

@@ -176,11 +176,11 @@ def make_monai_draw() -> Any:
     "make_draw",
     [
         lambda: partial(torch.rand, ()),
-        lambda: lambda: np.random.rand(),
-        lambda: lambda: random.random(),
-        lambda: np.random.RandomState().rand,
-        lambda: lambda: GLOBAL_GENERATOR.random(),
-        lambda: partial(torch.rand, (), generator=torch.Generator()),
+        slow(lambda: lambda: np.random.rand()),
+        slow(lambda: lambda: random.random()),
+        slow(lambda: np.random.RandomState().rand),
+        slow(lambda: lambda: GLOBAL_GENERATOR.random()),
+        slow(lambda: partial(torch.rand, (), generator=torch.Generator())),
         slow(make_monai_draw),
     ],
     ids=["torch", "numpy", "python", "attribute", "global variable", "torch generator", "MONAI"],
@@ -278,6 +278,7 @@ def test_held_out_sets_must_say_whether_they_need_the_collate_function_of_the_da
     assert ((torch.cat(SEEN) * 255).frac() > 0.01).any()  # the inputs have 256 levels
 
 
+@pytest.mark.slow
 def test_unlike_networks_distil_from_a_public_dataset_of_other_items() -> None:
     def make_rows(count: int, seed: int) -> tuple[Tensor, Tensor]:
         rows = torch.randn(count, 6, generator=torch.Generator().manual_seed(seed))

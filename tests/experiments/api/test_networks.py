@@ -15,6 +15,7 @@ from torch import nn
 
 import p2pftl
 from p2pftl.core.errors import P2pftlError
+from tests.support.cases import slow
 from tests.support.experiments.api import Net, draw, make_sites, train
 
 IMAGES = draw(5)[0]
@@ -78,7 +79,12 @@ def test_model_factory_backbone_is_not_mutated_and_must_match_on_resume() -> Non
 
 @pytest.mark.parametrize(
     "model",
-    [{"use": partial(Net, channels=1)}, partial(Net, channels=1), build_linear, lambda: Net(3)],
+    [
+        {"use": partial(Net, channels=1)},
+        slow(partial(Net, channels=1)),
+        build_linear,
+        slow(lambda: Net(3)),
+    ],
 )
 def test_model_class_or_factory_trains_and_reloads_a_copied_file(
     model: Any, tmp_path: Path

@@ -29,7 +29,7 @@ SIZES = {"a": 24, "b": 40, "c": 16}
 RECORDS: list[Any] = []
 SYNTHETIC = {
     "topology": {"use": "complete", "twins": 2},
-    "data": {"use": "synthetic_ct", "task": "ggo", "patients": 60, "slices": 1, "split": "iid"},
+    "data": {"use": "synthetic_ct", "task": "ggo", "patients": 20, "slices": 1, "split": "iid"},
 }
 
 
@@ -380,6 +380,7 @@ def test_training_step_is_refused_unless_the_user_gives_a_training_function(mode
     assert start(train=train_classifier).summary["status"] == "done"
 
 
+@pytest.mark.slow
 def test_compare_orders_methods_by_the_direction_of_the_monitored_number() -> None:
     arguments = make_objects(methods=["fedavg", "pooled"], seeds=2, rounds=2)
     del arguments["report"]
@@ -388,6 +389,7 @@ def test_compare_orders_methods_by_the_direction_of_the_monitored_number() -> No
     assert table["mean"].between(0, 3).all()
 
 
+@pytest.mark.slow
 def test_table_example_runs_from_its_scenario_file_and_writes_a_report() -> None:
     run = p2pftl.run(EXAMPLES / "table.yaml", quiet=True)
     assert run.headline.value < 0.6  # the mean of all rows is wrong by 2.2

@@ -53,6 +53,7 @@ def test_loss_and_likelihood_ratio_membership_attacks_expose_overfitted_model(
     assert sum("not attacked" in note for note in found["notes"]) == 1
 
 
+@pytest.mark.slow
 def test_membership_attacks_perform_at_chance_on_dp_trained_model(tmp_path: Path) -> None:
     result, found = run_and_audit(tmp_path, 4, privacy={"epsilon": 0.3}, rounds=1)
     for attack in found["attacks"].values():

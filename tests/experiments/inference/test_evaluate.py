@@ -134,6 +134,7 @@ def write_studies(root: Path, count: int) -> Path:
     return root / "labels.csv"
 
 
+@pytest.mark.slow
 def test_evaluate_reproduces_study_level_metrics_without_leaking_patient_ids(
     tmp_path: Path,
 ) -> None:

@@ -14,6 +14,7 @@ from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.validation.evaluation import evaluate_model
 from p2pftl.reporting.results.finished_run import load_run
+from tests.support.cases import slow
 from tests.support.runs import run_locally, write_scenario
 
 
@@ -33,7 +34,7 @@ def write_patients(folder: Path, classes: int) -> Path:
 
 @pytest.mark.parametrize(
     ("classes", "evaluate"),
-    [(2, {"threshold": 0.8, "positive_class": "a"}), (3, {})],
+    [(2, {"threshold": 0.8, "positive_class": "a"}), slow(3, {})],
     ids=["two classes with a threshold", "three classes"],
 )
 def test_all_users_give_same_scores_for_one_model_on_its_site(tmp_path, classes, evaluate):

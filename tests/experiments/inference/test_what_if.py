@@ -211,6 +211,7 @@ def test_tolerance_ends_at_first_failure_and_never_widens_a_qa_limit():
 
 
 @pytest.mark.parametrize("series", [None, {"pick": "best"}])
+@pytest.mark.slow
 def test_headers_in_memory_do_not_grow_with_the_folder(series, train, root, monkeypatch):
     def count_headers():
         return sum(type(one) is SliceHeader for one in gc.get_objects())

@@ -187,6 +187,7 @@ def test_default_update_filter_identifies_attackers_and_training_succeeds(
     assert ": weights " in page
 
 
+@pytest.mark.slow
 def test_attack_without_update_filter_destroys_accuracy_and_degrades_run(tmp_path: Path) -> None:
     summary = run_attack(tmp_path / "run", update_filter=False).summary
     assert summary["mean"]["accuracy"] < 0.35

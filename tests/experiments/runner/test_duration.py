@@ -11,7 +11,7 @@ from p2pftl.core import events
 from p2pftl.core.errors import ScenarioError
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.scenario.load import load_scenario
-from tests.support.cases import keep_fast
+from tests.support.cases import keep_fast, slow
 from tests.support.runs import run_locally
 from tests.support.textbook import run_scenario, write_textbook_scenario
 from tests.support.toys import make_faulty_run, simulate
@@ -22,7 +22,7 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("method", keep_fast(METHODS, "fedavg", "gossip_lda"))
+@pytest.mark.parametrize("method", keep_fast(METHODS, "fedavg"))
 def test_timed_run_equals_run_of_its_complete_rounds(method: str, tmp_path: Path) -> None:
     keys = {"evaluate": {"every": 100}, **METHODS[method]}
     counted = run_scenario(write_textbook_scenario(tmp_path / "counted", rounds=2, **keys))
@@ -37,7 +37,7 @@ def test_timed_run_equals_run_of_its_complete_rounds(method: str, tmp_path: Path
         assert timed.summary.get(key) == counted.summary.get(key)
 
 
-@pytest.mark.parametrize("pace", [Synchronous(1.0), Asynchronous()], ids=["lockstep", "free"])
+@pytest.mark.parametrize("pace", [Synchronous(1.0), slow(Asynchronous())], ids=["lockstep", "free"])
 def test_duration_ends_and_scores_offline_and_crashed_twins(pace: Any, tmp_path: Path) -> None:
     run = make_faulty_run(pace=pace, duration=3.1)
     outcome = simulate(run, tmp_path / "ordered")
@@ -48,6 +48,7 @@ def test_duration_ends_and_scores_offline_and_crashed_twins(pace: Any, tmp_path:
     assert simulate(run, tmp_path / "shuffled", shuffle=1).digest == outcome.digest
 
 
+@pytest.mark.slow
 def test_gossip_lda_uses_its_records_if_time_is_up_in_the_first_round(tmp_path: Path) -> None:
     late = {"ct-04": {"speed": 0.01}}
     file = write_textbook_scenario(tmp_path, method="gossip_lda", twins=late, duration=10)

@@ -22,6 +22,7 @@ def test_each_actor_adds_the_memory_of_the_trial_until_the_machine_is_too_small(
     assert ["--workers" in text for text in (few, many)] == [False, True]
 
 
+@pytest.mark.slow
 def test_peak_memory_counts_bytes_that_were_freed_again() -> None:
     program = (
         "from p2pftl.experiments.runner.peak_memory import measure_peak_memory as measure\n"

@@ -18,6 +18,7 @@ from tests.support.textbook import run_scenario, write_textbook_scenario
 
 
 @pytest.mark.parametrize("method", ["gossip", "gossip_lda"])
+@pytest.mark.slow
 def test_local_baseline_reuses_images_and_network_without_changing_its_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:

@@ -19,7 +19,7 @@ from p2pftl.core import events as facts
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.reporting.results import event_log
 from p2pftl.scenario.load import load_scenario
-from tests.support.cases import keep_fast, slow
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.data import ct_file
 from tests.support.reporting.run_reports import remove_replay_script
@@ -344,7 +344,8 @@ FAMILIES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("family", keep_fast(FAMILIES, "push-sum"))
+@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.slow
 def test_run_completes_with_each_gossip_and_transfer_policy(
     family: str, tmp_path: Path, synthetic_cache: Path
 ) -> None:

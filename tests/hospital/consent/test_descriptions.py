@@ -131,7 +131,11 @@ def test_consent_screen_warns_of_malicious_members_only_if_backbone_is_shared(
 
 @pytest.mark.parametrize(
     ("privacy", "warns"),
-    [({"epsilon": 3}, False), ({"epsilon": 100}, True), ({"epsilon": 3, "delta": 0.5}, True)],
+    [
+        ({"epsilon": 3}, False),
+        slow({"epsilon": 100}, True),
+        slow({"epsilon": 3, "delta": 0.5}, True),
+    ],
 )
 def test_consent_screen_warns_of_membership_inference_when_dp_is_weak(
     sites_folder: Path, privacy: dict[str, float], warns: bool
@@ -170,9 +174,9 @@ def test_consent_screen_describes_secure_aggregation_messages(
     "keys",
     [
         {"evaluate": {"subgroups": ["hiv"]}},
-        {"model": {"covariates": {"hiv": {"range": [0, 1]}}}},
+        slow({"model": {"covariates": {"hiv": {"range": [0, 1]}}}}),
         {"model": {"crop": 0.5}},
-        {"model": {"blur": 1}},
+        slow({"model": {"blur": 1}}),
     ],
     ids=str,
 )

@@ -232,6 +232,7 @@ def test_organiser_excludes_absent_sites_from_aggregation_only_as_confirmed(
     assert try_closing("yes") == ("west",)
 
 
+@pytest.mark.slow
 def test_approving_new_experiment_warns_only_if_ongoing_aggregation_needs_the_site(
     sites_folder: Path,
 ) -> None:
@@ -248,6 +249,7 @@ def test_approving_new_experiment_warns_only_if_ongoing_aggregation_needs_the_si
         assert ("open sum" in shown) == ("ct-01" in roster)
 
 
+@pytest.mark.slow
 def test_approving_new_experiment_reports_scans_still_awaiting_a_prediction(
     sites_folder: Path,
 ) -> None:

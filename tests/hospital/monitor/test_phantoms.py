@@ -86,8 +86,9 @@ def test_qa_results_are_independent_of_phantom_file_order_within_batch(
 
 @pytest.mark.parametrize(
     ("second", "state", "status"),
-    [(0.0, "active", "pass"), slow(4.0, "quarantined", "fail"), slow(None, "warn", "warn")],
+    [(0.0, "active", "pass"), (4.0, "quarantined", "fail"), (None, "warn", "warn")],
 )
+@pytest.mark.slow
 def test_same_day_repeat_phantom_scan_confirms_or_clears_alarm(
     tmp_path: Path, second: float | None, state: str, status: str
 ) -> None:
@@ -122,6 +123,7 @@ def test_outdated_or_unmeasurable_phantom_scans_are_counted_but_not_evaluated(
         assert any("not judged: 2" in line for line in collect_ingest_totals(intake).format_lines())
 
 
+@pytest.mark.slow
 def test_phantom_failure_in_second_protocol_quarantines_scanner(tmp_path: Path) -> None:
     paths = []
     for day in range(3):

@@ -343,7 +343,8 @@ def watching(tmp_path: Path) -> subprocess.Popen[str]:
     return process
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, slow(signal.SIGTERM)])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.slow
 def test_watcher_exits_cleanly_and_prints_totals_on_sigint_or_sigterm(
     tmp_path: Path, number: int
 ) -> None:

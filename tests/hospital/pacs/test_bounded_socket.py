@@ -22,6 +22,7 @@ from p2pftl.hospital.pacs.receiver import receive
 from p2pftl.hospital.pacs.receiver.association_server import MAX_SERVED_CONNECTIONS
 from p2pftl.hospital.pacs.receiver.receive import VERIFICATION, Association, DicomReceiver, Refusal
 from p2pftl.hospital.pacs.settings import DicomTls
+from tests.support.cases import slow
 from tests.support.floods import count_open
 from tests.support.waiting import NEVER, PATIENCE, wait_for
 
@@ -133,7 +134,7 @@ def listen(recipient: Recipient, identity: Path | None = None) -> Iterator[Dial]
         yield dial
 
 
-@pytest.mark.parametrize("uses_tls", [False, True], ids=["plain", "TLS"])
+@pytest.mark.parametrize("uses_tls", [False, slow(True)], ids=["plain", "TLS"])
 def test_dicom_receiver_reads_no_oversized_pdu_of_any_type_from_any_sender(
     uses_tls: bool, tmp_path: Path
 ) -> None:

@@ -116,6 +116,7 @@ def test_reusing_scans_drops_labels_of_unknown_classes_and_refuses_new_text_filt
 
 
 @pytest.mark.parametrize(("pattern", "reused"), [("liver", 1), ("liver|lesion", 0)])
+@pytest.mark.slow
 def test_segmentation_masks_carry_to_new_experiment_only_on_request_for_same_organs(
     tmp_path: Path, pattern: str, reused: int
 ) -> None:

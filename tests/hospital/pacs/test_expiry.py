@@ -119,6 +119,7 @@ def test_unlabelled_study_expires_and_labelled_cohort_stays(hospital: Hospital) 
 
 
 @pytest.mark.parametrize(("is_continuous", "kept"), [(False, 6), (True, 12)])
+@pytest.mark.slow
 def test_study_labelled_after_seal_stays_only_for_continuous_seal(
     hospital: Hospital, is_continuous: bool, kept: int
 ) -> None:
@@ -131,6 +132,7 @@ def test_study_labelled_after_seal_stays_only_for_continuous_seal(
 
 
 @pytest.mark.parametrize("cause", ["end date", "labels removed"])
+@pytest.mark.slow
 def test_former_cohort_and_its_cache_expire_a_full_period_after_its_last_use(
     hospital: Hospital, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
@@ -156,12 +158,14 @@ def seal_first_of_two_studies(hospital: Hospital) -> None:
     hospital.receive(1, is_labelled=True)
 
 
+@pytest.mark.slow
 def test_study_that_a_seal_has_listed_stays_for_a_full_period(hospital: Hospital) -> None:
     seal_first_of_two_studies(hospital)
     list_cohorts(find_experiment(hospital.site, None), "seal")
     assert [*map(hospital.count_after, (11, 20, 22))] == [12, 12, 6]
 
 
+@pytest.mark.slow
 def test_labelled_study_raises_an_alert_before_it_expires_unsealed(hospital: Hospital) -> None:
     seal_first_of_two_studies(hospital)
     commands = []
@@ -193,6 +197,7 @@ def test_label_after_expiry_judges_answer_until_patient_withdraws(hospital: Hosp
     assert not store.query("SELECT 1 FROM predictions")
 
 
+@pytest.mark.slow
 def test_expired_series_returns_only_when_it_is_sent_again(hospital: Hospital) -> None:
     hospital.receive(0)
     assert hospital.count_after(11) == 0
@@ -301,6 +306,7 @@ def test_rejection_note_does_not_reopen_expired_series_of_its_study(hospital: Ho
 
 
 @pytest.mark.parametrize("is_labelled", [False, True])
+@pytest.mark.slow
 def test_index_forgets_expired_series_after_90_days_unless_labelled(
     hospital: Hospital, is_labelled: bool
 ) -> None:
@@ -385,6 +391,7 @@ def test_series_that_the_first_seal_missed_is_reported_as_unsealed(hospital: Hos
     assert list_commands() == ["", "p2pftl site seal"]
 
 
+@pytest.mark.slow
 def test_seal_counts_lost_labelled_studies_by_cause(hospital: Hospital) -> None:
     for study in range(5):
         hospital.receive(study)

@@ -108,10 +108,10 @@ def test_withdrawal_keeps_masks_of_other_patient_with_same_id(tmp_path: Path) ->
     ("issuers", "lines", "labels"),
     [
         (["NORTH", ""], [",healthy"], ["healthy", "healthy"]),
-        ([""], ["NORTH,healthy"], ["healthy"]),
+        slow([""], ["NORTH,healthy"], ["healthy"]),
         (["EAST"], ["NORTH,healthy"], [None]),
-        (["NORTH", "EAST", ""], [",healthy"], [None] * 3),
-        (["N", "E", ""], ["n,healthy", "E,Lung nodule"], ["healthy", "Lung nodule", None]),
+        slow(["NORTH", "EAST", ""], [",healthy"], [None] * 3),
+        slow(["N", "E", ""], ["n,healthy", "E,Lung nodule"], ["healthy", "Lung nodule", None]),
     ],
 )
 def test_label_for_ambiguous_patient_id_requires_issuer(
@@ -202,6 +202,7 @@ def test_study_with_conflicting_patient_ids_is_withdrawable_and_not_predicted(
     assert withdraw(bench.store, "RIGHT").images == 6
 
 
+@pytest.mark.slow
 def test_differing_patient_names_across_series_are_not_treated_as_correction(bench: Bench) -> None:
     for _ in range(2):
         bench.receive([*make_series(), *make_series(series=1, AccessionNumber="", PatientName="X")])
@@ -209,8 +210,8 @@ def test_differing_patient_names_across_series_are_not_treated_as_correction(ben
     assert (len(answer(bench)), bench.outcomes) == (2, {"repeated": 12})
 
 
-@pytest.mark.parametrize("more", [{}, {"StudyInstanceUID": "1.2.3"}])
-@pytest.mark.parametrize("is_withdrawn_first", [True, False])
+@pytest.mark.parametrize("more", [{}, slow({"StudyInstanceUID": "1.2.3"})])
+@pytest.mark.parametrize("is_withdrawn_first", [True, slow(False)])
 def test_study_reassigned_to_withdrawn_patient_is_deleted(
     bench: Bench, is_withdrawn_first: bool, more: dict[str, Any]
 ) -> None:

@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 from p2pftl.hospital.membership.site import create_site
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
 from p2pftl.twin.quarantine import ScannerStatus
+from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.hospital import pacs_studies as studies
 from tests.support.hospital.pacs_studies import (
@@ -78,7 +79,7 @@ def test_site_study_command_reports_each_processing_stage(bench: Bench) -> None:
     assert store.query("SELECT * FROM answer_series") == []
 
 
-@pytest.mark.parametrize("state", ["refused", "sent", "failed", "expired"])
+@pytest.mark.parametrize("state", ["refused", slow("sent"), slow("failed"), slow("expired")])
 def test_resent_prediction_keeps_same_uid(bench: Bench, state: str) -> None:
     bench.work()
     answer(bench)

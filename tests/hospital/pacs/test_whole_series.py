@@ -48,9 +48,9 @@ def begin_sending(bench: Bench, slices: Sequence[Dataset]) -> Association:
     ("heights", "state"),
     [
         ([90, 90, 90.1, 90], "monitoring"),
-        ([0, 5, 0, 5, 0, 5], "complete"),  # perfusion
+        slow([0, 5, 0, 5, 0, 5], "complete"),  # perfusion
         ([0, 5, 10, 0, 5, 10], "complete"),  # two phases
-        ([90], "complete"),
+        slow([90], "complete"),
     ],
 )
 def test_series_repeating_one_slice_position_is_excluded_as_bolus_monitoring(

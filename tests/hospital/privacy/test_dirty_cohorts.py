@@ -277,7 +277,7 @@ def test_layouts_cover_every_reader_of_files() -> None:
     assert readers == set(LAYOUTS.values())
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("layout", keep_fast(LAYOUTS, "picture table", "dicom headers", "coco"))
 def test_one_person_changes_each_release_by_at_most_one_or_cohort_is_refused(
     tmp_path: Path, layout: str
 ) -> None:
@@ -542,7 +542,12 @@ def test_search_finds_a_violation_if_patients_are_read_together(
         check_sensitivity(Bench(tmp_path, "picture table"), 30, ["unsealed"])
 
 
-@pytest.mark.parametrize("layout", [one for one in LAYOUTS if one not in UNNAMED_LAYOUTS])
+@pytest.mark.parametrize(
+    "layout",
+    keep_fast(
+        [one for one in LAYOUTS if one not in UNNAMED_LAYOUTS], "picture table", "dicom headers"
+    ),
+)
 def test_withdrawal_by_id_alone_equals_removing_the_person_in_every_layout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: str
 ) -> None:

@@ -15,7 +15,6 @@ from p2pftl.hospital.membership.decisions import DecisionStore, DeclinedExperime
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.privacy.budget import describe_budget
 from p2pftl.twin.secure_aggregation.contributor import Contributor
-from tests.support.cases import slow
 from tests.support.hospital.federations import (
     LDA,
     SITES,
@@ -34,7 +33,8 @@ def describe_budgets(sites_folder: Path) -> list[str]:
     return [describe_budget(open_site(sites_folder / name / "site")) for name in SITES]
 
 
-@pytest.mark.parametrize("is_secure", [True, slow(False)])
+@pytest.mark.parametrize("is_secure", [True, False])
+@pytest.mark.slow
 def test_dp_federation_sends_no_exact_counts_scores_hashes_or_timings(
     is_secure: bool, tmp_path: Path
 ) -> None:

@@ -21,6 +21,7 @@ from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.privacy.budget import check_budget, describe_budget, make_ledger_opener
 from p2pftl.hospital.site_plan import read_site_data
 from p2pftl.reporting.results.event_log import read_events
+from tests.support.cases import slow
 from tests.support.hospital.nodes import SCENARIO, federate, name_patients, p2pftl, read_error
 from tests.support.hospital.single_site import ALONE, PRIVATE, edit, init, join, run
 
@@ -32,7 +33,7 @@ def list_events(folder: Path, kind: type[events.Event]) -> list[Any]:
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-@pytest.mark.parametrize("privacy", [None, {"noise": 1}, {"epsilon": 1, "unit": "image"}])
+@pytest.mark.parametrize("privacy", [None, {"noise": 1}, slow({"epsilon": 1, "unit": "image"})])
 def test_site_rejects_non_private_federation_unless_operator_allows(
     tmp_path: Path, privacy: Any, is_old: bool
 ) -> None:
@@ -60,8 +61,8 @@ def test_max_epsilon_is_enforced_even_when_non_private_runs_are_allowed(
     ("options", "changes"),
     [
         ((), PRIVATE),
-        (("--allow-non-private",), {"method": "gossip_lda"}),
-        (("--allow-non-private",), {"method": "gossip_lda"} | BLOCKS),
+        slow(("--allow-non-private",), {"method": "gossip_lda"}),
+        slow(("--allow-non-private",), {"method": "gossip_lda"} | BLOCKS),
     ],
 )
 def test_per_patient_privacy_limits_reject_data_without_patient_ids(
@@ -94,6 +95,7 @@ def test_site_files_per_patient_setting_overrides_organiser_setting(tmp_path: Pa
     assert [int(sample.patient[1:]) for sample in catalogue.samples] == sorted([1, 2, 3, 4] * 3)
 
 
+@pytest.mark.slow
 def test_site_check_warns_when_keyed_hash_draws_no_test_patient(tmp_path: Path) -> None:
     init(tmp_path, named=True)
     result = join(tmp_path, **PRIVATE, data=SCENARIO["data"] | {"test": 1e-9})

@@ -129,6 +129,7 @@ def test_data_profile_is_shared_only_when_site_allows_and_dp_is_off(
     assert bool(share_profile(south.site, "ct-02", data)) == is_named == (not (limits or epsilon))
 
 
+@pytest.mark.slow
 def test_sites_exchange_data_profiles_before_training(tmp_path: Path) -> None:
     make_desk(tmp_path, {})
     agree(tmp_path, "north")

@@ -32,6 +32,7 @@ def test_organiser_cannot_declare_copy_of_own_patient_as_public(tmp_path: Path) 
     assert not (tmp_path / "lung.federation").exists()
 
 
+@pytest.mark.slow
 def test_member_sees_origin_and_refuses_own_patient_among_public_images(tmp_path: Path) -> None:
     make_sites(tmp_path)
     shutil.copy(tmp_path / "south/ct/ill/3.png", tmp_path / "public")

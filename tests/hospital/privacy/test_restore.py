@@ -104,7 +104,7 @@ def test_lost_copy_holds_releases_but_command_of_another_user_does_not(
     assert detect_restore(site)
 
 
-@pytest.mark.parametrize("kind", ["backup", "copy"])
+@pytest.mark.parametrize("kind", ["backup", slow("copy")])
 def test_restore_deletes_withdrawn_and_recalled_images_again(
     site: Site, tmp_path: Path, kind: str
 ) -> None:
@@ -179,6 +179,7 @@ def test_backup_of_running_intake_holds_no_identity(site: Site, tmp_path: Path) 
     assert (tmp_path / "backup").stat().st_mode & 0o077 == 0
 
 
+@pytest.mark.slow
 def test_backups_during_intake_have_exactly_the_images_of_their_index(
     site: Site, tmp_path: Path
 ) -> None:
@@ -275,6 +276,7 @@ def test_backup_guide_enters_withdrawal_decline_and_release(
     assert "23 patients spent up to 3" in describe_budget(experiment.site)
 
 
+@pytest.mark.slow
 def test_seal_does_not_confirm_copy_of_new_site(tmp_path: Path) -> None:
     """The original may have released the same patients, and the ledger's copy is lost."""
     (north,) = federate_and_seal(tmp_path, 1, **make_private(tmp_path))

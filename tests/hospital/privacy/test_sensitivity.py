@@ -149,6 +149,7 @@ PATIENT = st.tuples(
 
 
 @given(st.dictionaries(st.integers(0, 99), PATIENT, min_size=2, max_size=9), st.binary(max_size=4))
+@pytest.mark.slow
 def test_dp_data_split_bounds_each_patients_effect_and_keeps_splits_disjoint(
     patients: dict[int, tuple[set[int], int, str]], key: bytes
 ) -> None:

@@ -112,10 +112,10 @@ def test_too_few_sites_for_aggregation_are_reported_even_without_new_patients(
     ("declined", "open_sum", "awaits_scores", "way_out"),
     [
         ((), (), False, "--close-roster"),
-        ((), (), True, "--close-roster"),
+        slow((), (), True, "--close-roster"),
         ((), NAMES, False, "--remove"),
-        ((), NAMES, True, "without a public AUROC"),
-        (("east",), (), False, "new experiment"),
+        slow((), NAMES, True, "without a public AUROC"),
+        slow(("east",), (), False, "new experiment"),
     ],
 )
 def test_sum_that_needs_site_with_lost_release_names_it_and_the_way_out(
@@ -164,13 +164,13 @@ STAR = {"receivers": dict.fromkeys(NAMES, ("west",)) | {"west": NAMES[:3]}}
     ("changes", "relay", "absent", "ends"),
     [
         ({}, "", ("west",), False),
-        ({"secure_sum": 4}, "", (), True),
-        ({"secure_sum": 4, "new_studies": 1}, "", (), False),
-        (STAR, "", ("west",), True),
+        slow({"secure_sum": 4}, "", (), True),
+        slow({"secure_sum": 4, "new_studies": 1}, "", (), False),
+        slow(STAR, "", ("west",), True),
         (STAR, "", (), False),
-        ({}, "west", NAMES[1:], True),
-        ({}, "west", (), False),
-        ({}, "west,east", NAMES[1:], False),
+        slow({}, "west", NAMES[1:], True),
+        slow({}, "west", (), False),
+        slow({}, "west,east", NAMES[1:], False),
     ],
 )
 def test_decline_before_any_roster_ends_a_fixed_run_only_if_no_sum_is_possible(

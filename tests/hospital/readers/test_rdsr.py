@@ -11,7 +11,6 @@ from p2pftl.data.dicom.dicom_file import open_dicom_file, read_dicom_header
 from p2pftl.hospital.readers.headers import NO_SITE_RULE
 from p2pftl.hospital.readers.rdsr import DoseReport, parse_dose_report
 from p2pftl.scanner.header_text import HashSalt
-from tests.support.cases import slow
 from tests.support.data.ct_file import SECRET, encode, text, uid
 from tests.support.data.wording import has_parts
 from tests.support.scanner.ct_headers import (
@@ -289,7 +288,8 @@ def test_dose_report_parser_ignores_free_text_comments(tmp_path: Path) -> None:
     assert SECRET not in f"{found}"
 
 
-@pytest.mark.parametrize("attempts", [50, slow(250)])
+@pytest.mark.parametrize("attempts", [50, 250])
+@pytest.mark.slow
 def test_fuzzed_dose_reports_are_parsed_or_rejected_without_leaking_text(
     attempts: int, tmp_path: Path
 ) -> None:

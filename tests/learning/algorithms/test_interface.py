@@ -25,7 +25,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.topology.incidents import Crash
 from p2pftl.twin import io
-from tests.support.cases import keep_fast
+from tests.support.cases import keep_fast, slow
 from tests.support.textbook import read_inputs, run_scenario, write_textbook_scenario
 
 EXAMPLES = ["ditto:Ditto", "feddyn:FedDyn", "moon:Moon", "scaffold"]
@@ -155,17 +155,17 @@ SENDS_PAIR = "sends = {'pair': SentValue('two numbers', (2,))}"
     ("lines", "hint"),
     [
         (["def after_train(self, context): pass"], "did you mean after_training"),
-        (["def compute_loss(self, context, loss): pass"], "must return"),
-        ([AFTER + "context.state['model'] = context.model"], "Sequential"),
+        slow(["def compute_loss(self, context, loss): pass"], "must return"),
+        slow([AFTER + "context.state['model'] = context.model"], "Sequential"),
         ([AFTER + "context.outgoing['secret'] = torch.ones(1)"], "declared"),
-        ([AFTER + "context.personal_weights['head'] = torch.ones(1)"], "no weight"),
-        ([AFTER + "context.previous = 1"], "context.state"),
+        slow([AFTER + "context.personal_weights['head'] = torch.ones(1)"], "no weight"),
+        slow([AFTER + "context.previous = 1"], "context.state"),
         ([SENDS_PAIR, AFTER + "pass"], "declared"),
-        ([SENDS_PAIR, AFTER + "context.outgoing['pair'] = torch.ones(1)"], "shape"),
-        (["def after_merge(self, c): [p.div_(0) for p in c.parameters.values()]"], "NaN"),
+        slow([SENDS_PAIR, AFTER + "context.outgoing['pair'] = torch.ones(1)"], "shape"),
+        slow(["def after_merge(self, c): [p.div_(0) for p in c.parameters.values()]"], "NaN"),
         (["sends = ['pair']", AFTER + "pass"], "SentValue"),
-        (["def after_step(self, context): context.train_copy({})"], "only in after_training"),
-        (["def after_merge(self, context): list(context.iterate_batches())"], "not available"),
+        slow(["def after_step(self, context): context.train_copy({})"], "only in after_training"),
+        slow(["def after_merge(self, context): list(context.iterate_batches())"], "not available"),
     ],
 )
 def test_mistake_in_custom_training_algorithm_gets_a_clear_error(

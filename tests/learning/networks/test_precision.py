@@ -17,6 +17,7 @@ from p2pftl.learning.networks.precision import (
     resolve_compute,
 )
 from p2pftl.learning.torch_setup import prepare_torch
+from tests.support.cases import keep_fast
 from tests.support.learning.blobs import blobs
 
 prepare_torch()
@@ -51,7 +52,7 @@ def train_compact_model(
     return model, losses
 
 
-@pytest.mark.parametrize("backbone", BACKBONES)
+@pytest.mark.parametrize("backbone", keep_fast(BACKBONES, "compact", "mobilenet_v3_small"))
 def test_auto_precision_selects_faster_format_for_cpu_and_backbone(backbone: Backbone) -> None:
     found = resolve_compute(ComputeSettings("auto", "cpu"), backbone)
     assert found == ComputeSettings(

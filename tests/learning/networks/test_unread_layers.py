@@ -37,11 +37,11 @@ def list_dead_tensors(network: FlatModule) -> list[str]:
     "transfer",
     [
         Full(),
-        FedPer(),
-        FedBN(),
+        slow(FedPer()),
+        slow(FedBN()),
         LastBlocks(),
-        LastBlocks(7),  # all groups, including the stem
-        SharedBlocks(),
+        slow(LastBlocks(7)),  # all groups, including the stem
+        slow(SharedBlocks()),
         slow(Lora()),
     ],
     ids=str,
@@ -85,8 +85,8 @@ def test_embedding_that_reads_the_last_stage_trains_it(tmp_path: Path, embedding
     assert not list_dead_tensors(network)
 
 
-@pytest.mark.parametrize("embedding", ["stages", "all"])
-@pytest.mark.parametrize("architecture", ["test_efficientnet", "mobilenet_v3_small"])
+@pytest.mark.parametrize("embedding", ["stages", slow("all")])
+@pytest.mark.parametrize("architecture", ["test_efficientnet", slow("mobilenet_v3_small")])
 def test_masked_images_train_no_layer_behind_the_last_feature_map(
     tmp_path: Path, architecture: str, embedding: str
 ) -> None:

@@ -33,6 +33,7 @@ from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy
 from p2pftl.learning.tasks.classification.policy import Classification
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.transfer import Full, Head, Transfer
+from tests.support.cases import keep_fast, slow
 from tests.support.learning import leaky_networks
 
 SIZE = 16
@@ -40,7 +41,10 @@ PATIENTS = 24
 WIDTH = 16
 CLIP = 0.01
 STATEFUL = ["StateInBuffer", "StateInParameter", "StateInObject", "StateInCheckpoint"]
-each_network = pytest.mark.parametrize("network", ["BatchMaximum", "StateInGenerator", *STATEFUL])
+each_network = pytest.mark.parametrize(
+    "network",
+    keep_fast(["BatchMaximum", "StateInGenerator", *STATEFUL], "BatchMaximum", "StateInBuffer"),
+)
 
 
 def draw_cohort(first: int) -> Cohort:
@@ -114,7 +118,12 @@ def test_one_patient_changes_test_histogram_by_one_whatever_the_network(network:
 
 @pytest.mark.parametrize("transfer", [Head(), Full()], ids=["cached features", "whole network"])
 @pytest.mark.parametrize(
-    "network", ["BatchMaximum", "BatchMoments", "NormWithoutRunningStatistics", *STATEFUL]
+    "network",
+    keep_fast(
+        ["BatchMaximum", "BatchMoments", "NormWithoutRunningStatistics", *STATEFUL],
+        "BatchMaximum",
+        "StateInBuffer",
+    ),
 )
 def test_one_patient_changes_dp_sgd_step_by_clip_norm_whatever_the_network(
     network: str, transfer: Transfer
@@ -154,7 +163,7 @@ def test_network_that_squeezes_its_batch_keeps_its_embeddings_under_privacy() ->
     np.testing.assert_array_equal(squeezed.embeddings, plain.embeddings)
 
 
-@pytest.mark.parametrize("network", ["RecordingHook", "ParameterInList"])
+@pytest.mark.parametrize("network", ["RecordingHook", slow("ParameterInList")])
 def test_network_with_references_into_itself_computes_as_plain_network(network: str) -> None:
     embeddings = [embed_patients(name, 0).embeddings for name in (network, "PlainNetwork")]
     np.testing.assert_allclose(*embeddings, atol=1e-6)

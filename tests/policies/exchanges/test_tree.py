@@ -130,6 +130,7 @@ def test_tree_aggregation_matches_fedavg_with_predicted_message_count(
     assert len(outcome.of(events.MessageSent)) == cost.full_messages + cost.small_messages
 
 
+@pytest.mark.slow
 def test_tree_aggregation_completes_when_total_latency_exceeds_deadline(tmp_path: Path) -> None:
     run = make_run(topologies.Line(13), link=Link(latency=DEADLINE / 3))
     outcome = simulate(run, tmp_path)
@@ -138,7 +139,7 @@ def test_tree_aggregation_completes_when_total_latency_exceeds_deadline(tmp_path
     assert count_models(outcome) == 2 * 12
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", keep_fast(range(3), 0))
 def test_tree_aggregation_tolerates_lost_duplicated_and_reordered_messages(
     seed: int, tmp_path: Path
 ) -> None:

@@ -29,7 +29,7 @@ from p2pftl.topology.incidents import Crash, Join, Leave, Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
-from tests.support.cases import slow
+from tests.support.cases import keep_fast, slow
 from tests.support.textbook import run_scenario, write_textbook_scenario
 from tests.support.toys import Toy, build_one_way_topology, simulate, toy
 from tests.support.tracer import Tracer, read_trace
@@ -157,15 +157,15 @@ def test_reported_sources_agree_with_tracer_in_random_runs(examples: int) -> Non
     check()
 
 
-@pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("method", ["hybrid", "custom exchange"])
+@pytest.mark.parametrize("seed", keep_fast(range(3), 0, 1))
+@pytest.mark.parametrize("method", ["hybrid", slow("custom exchange")])
 def test_reported_sources_agree_with_tracer_on_lossy_links(method: str, seed: int) -> None:
     outage = Outage("ct-02", 2, 4, unit="rounds")
     tracker = check_against_tracer(make_run(method, link=LOSSY, seed=seed, incidents=[outage]))
     assert any(len(tracker.list_sources(name)) > 1 for name in NAMES)
 
 
-@pytest.mark.parametrize("method", AVERAGES)
+@pytest.mark.parametrize("method", keep_fast(AVERAGES, "gossip", "fedavg"))
 def test_training_reaches_everyone_without_notes_after_a_partition_heals(method: str) -> None:
     partition = Partition((NAMES[:2],), 1, 3, unit="rounds")
     tracker = check_against_tracer(make_run(method, incidents=[partition]))
@@ -173,8 +173,10 @@ def test_training_reaches_everyone_without_notes_after_a_partition_heals(method:
     assert not tracker.list_warnings()
 
 
-@pytest.mark.parametrize("unit", ["seconds", "rounds"])
-@pytest.mark.parametrize("method", ["gossip", "tree", "secure tree", "random partners"])
+@pytest.mark.parametrize("unit", ["seconds", slow("rounds")])
+@pytest.mark.parametrize(
+    "method", ["gossip", slow("tree"), slow("secure tree"), slow("random partners")]
+)
 def test_partition_that_never_heals_is_named_although_all_were_heard(
     method: str, unit: Any
 ) -> None:
@@ -241,7 +243,7 @@ def test_clustered_twins_learn_only_from_their_cluster_without_a_note() -> None:
     assert not tracker.list_warnings()
 
 
-@pytest.mark.parametrize("method", ["gossip", "gossip_lda"])
+@pytest.mark.parametrize("method", ["gossip", slow("gossip_lda")])
 def test_summary_and_closing_note_name_an_isolated_twin(method: str, tmp_path: Path) -> None:
     incidents = [{"kind": "partition", "groups": [["ct-04"]], "at": 0}]
     result = run_scenario(write_textbook_scenario(tmp_path, method=method, incidents=incidents))

@@ -18,7 +18,7 @@ from p2pftl.reporting.results.run_state import RunState
 from p2pftl.topology.incidents import Outage
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Ring
-from tests.support.cases import keep_fast
+from tests.support.cases import slow
 from tests.support.textbook import run_scenario, write_textbook_scenario
 from tests.support.toys import Outcome, simulate, toy
 from tests.support.tracer import Tracer
@@ -51,7 +51,7 @@ def find_outdated_models(outcome: Outcome) -> set[str]:
 
 @pytest.mark.parametrize(
     ("rule", "expected"),
-    [(NearestNeighbourMixing(), PAIR), (GeometricMedian(), PAIR), (WeightedMean(), [])],
+    [(NearestNeighbourMixing(), PAIR), slow(GeometricMedian(), PAIR), slow(WeightedMean(), [])],
     ids=["nnm", "geometric_median", "mean"],
 )
 def test_simulation_and_live_sites_name_the_models_that_lack_training(
@@ -94,7 +94,8 @@ CASES: dict[str, tuple[dict[str, Any], list[str]]] = {
 }
 
 
-@pytest.mark.parametrize("case", keep_fast(CASES, "two neighbours"))
+@pytest.mark.parametrize("case", CASES)
+@pytest.mark.slow
 def test_plan_and_run_name_the_same_twins_as_behind(case: str, tmp_path: Path) -> None:
     changes, expected = CASES[case]
     keys = {

@@ -128,11 +128,12 @@ def test_halved_tube_output_or_dose_fails_qa_on_noise(condition, protocol):
     ("kernel", "ratio", "frequency"),
     [
         ("bone", 3.96, 0.550),
-        slow("lung", 4.89, 0.501),
-        slow("soft", 0.65, 0.276),
-        slow("standard", 1.0, 0.350),
+        ("lung", 4.89, 0.501),
+        ("soft", 0.65, 0.276),
+        ("standard", 1.0, 0.350),
     ],
 )
+@pytest.mark.slow
 def test_reconstruction_kernel_sets_phantom_noise_spectrum_and_resolution(kernel, ratio, frequency):
     mean, _ = summarize_phantoms(protocol=PhantomProtocol(kernel=kernel), images=8)
     assert mean.sd / summarize_phantoms(protocol=FINE, images=8)[0].sd == pytest.approx(

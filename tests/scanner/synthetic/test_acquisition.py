@@ -132,6 +132,7 @@ def test_reference_protocol_gives_documented_water_phantom_noise():
     assert seen[:, radius < 11.3].std(1).mean().item() == pytest.approx(5.71, rel=0.04)
 
 
+@pytest.mark.slow
 def test_ct_noise_scales_with_kernel_slice_thickness_dose_and_voltage():
     usual = roi_sd(AcquisitionSettings(mas=200, slice_mm=5))
     assert roi_sd(AcquisitionSettings(mas=200, slice_mm=5, kernel="bone")) / usual == pytest.approx(

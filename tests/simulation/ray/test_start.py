@@ -20,6 +20,7 @@ from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.simulation.reaper import start_cleanup_process
 from p2pftl.topology.topologies import Ring
 from tests.support.actors import killer, needs_forks
+from tests.support.cases import slow
 from tests.support.nvidia_smi import pretend_gpus
 from tests.support.toys import conduct, toy
 
@@ -67,7 +68,7 @@ sys.exit("the node timed out")
 
 @pytest.mark.parametrize(
     ("log", "cause"),
-    [("Check failed: Timed out waiting for file agent_port", "agent.*15 s"), ("", "timed out")],
+    [("Check failed: Timed out waiting for file agent_port", "agent.*15 s"), slow("", "timed out")],
 )
 def test_failing_start_is_repeated_names_its_cause_and_leaves_no_process_or_open_file(
     log: str, cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

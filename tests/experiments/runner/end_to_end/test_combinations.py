@@ -13,7 +13,6 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.events import TrainingRejected
 from p2pftl.scenario.load import load_scenario
-from tests.support.cases import slow
 from tests.support.experiments.task_cases import BASE, CASES, predict, write_new_image
 from tests.support.experiments.task_runs import read_weights, train
 from tests.support.runs import write_scenario
@@ -32,9 +31,8 @@ class Custom(Classification):
 """
 
 
-@pytest.mark.parametrize(
-    "task", ["regression", slow("multilabel"), slow("segmentation"), slow("detection")]
-)
+@pytest.mark.parametrize("task", ["regression", "multilabel", "segmentation", "detection"])
+@pytest.mark.slow
 def test_scaffold_equals_fedavg_in_first_round_only(tmp_path: Path, task: str) -> None:
     for rounds in (1, 2):
         fedavg = train(tmp_path / f"fedavg-{rounds}", task, method="fedavg", rounds=rounds)

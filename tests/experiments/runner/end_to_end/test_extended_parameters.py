@@ -121,6 +121,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> dic
 
 
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.slow
 def test_lda_and_scaffold_runs_finish_with_predicted_traffic(
     way: str, runs: dict[str, CliResult]
 ) -> None:

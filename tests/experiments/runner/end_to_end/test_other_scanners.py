@@ -15,7 +15,6 @@ from p2pftl.learning.networks.inputs import GaussianBlur
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.reporting.results.evaluation.confounding import assess_site_confounding
 from p2pftl.scenario.load import load_scenario
-from tests.support.cases import slow
 from tests.support.cli.app import app
 from tests.support.experiments.task_cases import BASE, CASES, SGD, predict, write_new_image
 from tests.support.experiments.task_runs import read_weights, train
@@ -30,13 +29,14 @@ LDA = {"method": "gossip_lda", "model": {"embedding": "all"}}
     ("task", "changes"),
     [
         ("full", {"data": CT}),
-        slow("dp-sgd-head", {"data": CT}),
-        slow("multilabel", LDA),
-        slow("regression", LDA),
-        slow("segmentation-3d", {}),
-        slow("detection", {}),
+        ("dp-sgd-head", {"data": CT}),
+        ("multilabel", LDA),
+        ("regression", LDA),
+        ("segmentation-3d", {}),
+        ("detection", {}),
     ],
 )
+@pytest.mark.slow
 def test_rescans_change_the_model_of_each_task(
     tmp_path: Path, task: str, changes: dict[str, Any]
 ) -> None:

@@ -141,6 +141,7 @@ def test_dp_training_stops_when_privacy_budget_is_exhausted(tmp_path: Path) -> N
     assert whole.digest == ran.digest
 
 
+@pytest.mark.slow
 def test_dp_with_os_randomness_charges_budget_for_rounds_replayed_on_resume(tmp_path: Path) -> None:
     first = run(tmp_path, privacy={"noise": 2, "randomness": "system"})
     assert "operating system" in first.out

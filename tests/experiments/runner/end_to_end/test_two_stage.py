@@ -59,6 +59,7 @@ def run_target(place: Path, target: Path) -> CliResult:
 # ---------------------------------------------------------------------- a run
 
 
+@pytest.mark.slow
 def test_reported_gains_equal_differences_to_no_transfer_and_local_baselines(
     target: Path, run_target: CliResult, tmp_path: Path
 ) -> None:

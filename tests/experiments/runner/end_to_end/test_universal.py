@@ -28,7 +28,7 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.event_queue import MessageInTransit
 from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.twin.secure_aggregation.model_mean import ModelSummand
-from tests.support.cases import keep_fast, slow
+from tests.support.cases import keep_fast
 from tests.support.cli.app import app
 from tests.support.hub import save_timm_model, save_transformers_model
 from tests.support.learning.shapes import stripes
@@ -149,9 +149,8 @@ def test_regmean_merge_equals_least_squares_fit_to_local_layers(make: Make, tmp_
         assert (expected - sum(weights) / 3).abs().max() > 1e-4
 
 
-@pytest.mark.parametrize(
-    "network", ["compact", slow("test_vit"), slow("test_efficientnet"), slow("dinov2")]
-)
+@pytest.mark.parametrize("network", ["compact", "test_vit", "test_efficientnet", "dinov2"])
+@pytest.mark.slow
 def test_regmean_tree_and_server_aggregation_give_same_encoder(
     make: Make, tmp_path: Path, network: str
 ) -> None:
@@ -178,7 +177,8 @@ def join_payloads(messages: list[MessageInTransit]) -> bytes:
     return b"".join(bytes(one.payload) for one in messages if one.payload is not None)
 
 
-@pytest.mark.parametrize("method", keep_fast(METHODS, "method=universal"))
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.slow
 def test_secure_sum_hides_each_gram_matrix_and_gives_the_same_encoder(
     make: Make, method: str
 ) -> None:

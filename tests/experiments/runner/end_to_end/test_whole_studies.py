@@ -19,7 +19,6 @@ from p2pftl.experiments.inference.scoring import score_model
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.gossip_lda.policy import LdaHead
-from tests.support.cases import keep_fast
 from tests.support.data.hospital import make_slice, save
 from tests.support.experiments.whole_studies import (
     STUDIES,
@@ -135,7 +134,8 @@ VARIANTS = {
 }
 
 
-@pytest.mark.parametrize("variant", keep_fast(VARIANTS, "secure_sum"))
+@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.slow
 def test_study_level_labels_suffice_to_learn_single_slice_finding(
     data: dict[str, Any], tmp_path: Path, variant: str
 ) -> None:
@@ -168,6 +168,7 @@ def test_twin_built_before_its_studies_arrive_uses_the_penalty_of_study_means(
     assert read_summary(received)["mean"] == read_summary(planned)["mean"]
 
 
+@pytest.mark.slow
 def test_closed_form_regression_works_where_a_split_has_no_images(
     data: dict[str, Any], tmp_path: Path
 ) -> None:

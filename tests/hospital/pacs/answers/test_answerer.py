@@ -145,7 +145,8 @@ def test_dicom_report_flags_out_of_distribution_input(
     assert logged_store.store.query("SELECT is_unusual FROM answers")[0][0] == (flag == "yes")
 
 
-@pytest.mark.parametrize("kind", [*map(slow, KINDS[:-1]), KINDS[-1]])
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow
 def test_dicom_prediction_flags_miscalibrated_scan_for_each_task(
     logged_store: LoggedStore, tmp_path: Path, kind: str
 ) -> None:

@@ -47,6 +47,7 @@ def test_failing_models_are_stopped(name: str) -> None:
     assert share_stopped(FAILING[name], 500) >= HARD.get(name, 0.9)
 
 
+@pytest.mark.slow
 def test_missed_disease_is_noticed_in_90_percent_of_streams() -> None:
     assert share_stopped(FAILING[MISSED_DISEASE.format(100)], 50) >= 0.9
 
@@ -56,6 +57,7 @@ def test_failure_of_each_task_is_noticed_after_it_begins(name: str) -> None:
     assert share_stopped(FAILING[name], 3) > 0.5
 
 
+@pytest.mark.slow
 def test_mean_wealth_is_at_most_one_for_model_that_keeps_its_validation_score() -> None:
     """Ville's inequality needs this. All 1,024 outcomes of ten patients are weighed exactly."""
     validations = {"model": {"recall of 'ill'": (7e5, 1e6)}}

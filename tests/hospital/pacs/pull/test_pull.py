@@ -144,6 +144,7 @@ def test_pacs_pull_fetches_only_listed_studies_and_reports_failures(
         assert secret not in f"{rig.lines} {caplog.text}"
 
 
+@pytest.mark.slow
 def test_pacs_pull_marks_truncated_series_incomplete_and_refetches_on_rerun(rig: Rig) -> None:
     cut, whole = rig.add("1", 0), rig.add("2", 1)
     rig.archive.withheld = {cut[-1].SOPInstanceUID}
@@ -233,6 +234,7 @@ def test_pacs_pull_labels_are_overridden_by_label_table_and_erased_on_withdrawal
     assert [len(rig.store.query(f"SELECT * FROM {table}")) for table in tables] == [0, 0, 1, 1]
 
 
+@pytest.mark.slow
 def test_pull_for_other_experiment_applies_its_rules_while_node_runs(rig: Rig) -> None:
     rig.source = replace(SOURCE, series=SeriesChoice(description="chest"))
     pushed = rig.add("pushed", 0, SeriesDescription="Head")

@@ -17,7 +17,7 @@ from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.segmentation.policy import Segmentation
 from tests.support import hub
-from tests.support.cases import keep_fast
+from tests.support.cases import keep_fast, slow
 from tests.support.data.imports import import_source
 from tests.support.data.mask_pictures import write_pictures
 from tests.support.experiments.task_cases import VOLUMES
@@ -42,7 +42,7 @@ def run_with_encoder(folder: Path, **changes: Any) -> CliResult:
     return run_locally(write_scenario(folder, scenario | changes), out=folder / "run")
 
 
-@pytest.mark.parametrize("name", ["resnet18", "squeezenet1_1", "mobilenet_v3_small"])
+@pytest.mark.parametrize("name", ["resnet18", "squeezenet1_1", slow("mobilenet_v3_small")])
 @pytest.mark.parametrize("context", [0, 2])
 def test_built_in_backbone_gives_logits_for_each_pixel(name: Any, context: int) -> None:
     network = Segmentation(context=context).build_network(DataShape(("a",), 0, ModelSpec(name)))

@@ -20,6 +20,7 @@ from p2pftl.reporting.results.history import (
     build_history,
 )
 from p2pftl.reporting.results.summary import RunSummary, write_summary
+from tests.support.cases import slow
 from tests.support.reporting.run_reports import measure_replay, recorded, write_report
 from tests.support.reporting.staged import MESSAGE, png, save, staged
 
@@ -244,9 +245,9 @@ def test_report_rejects_folder_without_event_log(tmp_path):
     ("margin", "words"),
     [
         ([0.1, 0.05, 0.15], "is better than"),
-        ([-0.1, -0.15, -0.05], "is worse than"),
+        slow([-0.1, -0.15, -0.05], "is worse than"),
         ([0.1, -0.05, 0.25], "no clear difference"),
-        ([0.1, None, None], "no confidence interval"),
+        slow([0.1, None, None], "no confidence interval"),
     ],
 )
 def test_report_claims_gain_or_loss_only_if_confidence_interval_excludes_zero(
