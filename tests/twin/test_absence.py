@@ -31,7 +31,7 @@ from p2pftl.twin.client_sampling import ClientSampling
 from p2pftl.twin.interfaces import SharedModel, WeightedUpdate
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
-from tests.support.cases import slow
+from tests.support.cases import cross, slow
 from tests.support.history import check_history
 from tests.support.hospital.nodes import read_header
 from tests.support.toys import Outcome, Pull, Toy, Wire, conduct, simulate, toy
@@ -87,8 +87,7 @@ RETURNS: dict[str, dict[str, Any]] = {
 }
 
 
-@each_method
-@pytest.mark.parametrize("absence", RETURNS)
+@cross(absence={name: name for name in RETURNS}, method={name: name for name in METHODS})
 def test_returning_twin_undoes_no_training_and_contributes_again(
     method: str, absence: str, tmp_path: Path
 ) -> None:
@@ -157,8 +156,7 @@ STRAGGLERS: dict[str, dict[str, Any]] = {
 }
 
 
-@each_method
-@pytest.mark.parametrize("case", STRAGGLERS)
+@cross(case={name: name for name in STRAGGLERS}, method={name: name for name in METHODS})
 def test_slow_twin_contributes_even_if_it_misses_every_deadline(
     method: str, case: str, tmp_path: Path
 ) -> None:
@@ -177,14 +175,14 @@ def test_slow_twin_contributes_over_one_way_links(tmp_path: Path) -> None:
     assert simulate(run, tmp_path).vectors["ct-02"][4] > 0.15
 
 
-@pytest.mark.parametrize("method", ["secure tree", "secure fedavg", "fedavg"])
+@pytest.mark.parametrize("method", ["secure tree", slow("secure fedavg"), slow("fedavg")])
 def test_late_training_enters_exactly_one_mean(method: str, tmp_path: Path) -> None:
     outcome = simulate(build_run(method, **STRAGGLERS["between paced rounds"]), tmp_path)
     trainings = [one for one in outcome.of(events.TrainingFinished) if one.twin == "ct-04"]
     assert outcome.vectors["ct-01"][4] == pytest.approx(len(trainings) / 5, abs=1e-3)
 
 
-@pytest.mark.parametrize("rule", [GeometricMedian(), NearestNeighbourMixing()])
+@pytest.mark.parametrize("rule", [GeometricMedian(), slow(NearestNeighbourMixing())])
 @pytest.mark.parametrize("absence", ["join", "two neighbours join", "by round"])
 def test_robust_twin_with_enough_neighbours_returns_without_undoing_training(
     rule: Any, absence: str, tmp_path: Path
@@ -266,6 +264,7 @@ def build_unequal_task(name: str, seed: int, rate: float) -> Pull:
     topology=st.sampled_from([RING, Complete(twins=5).build(1), Star(twins=5).build(1)]),
     absent=st.lists(st.sets(st.sampled_from(RING.names)), min_size=2, max_size=6),
 )
+@pytest.mark.slow
 def test_fedavg_and_tree_give_equal_models_under_the_same_absences(
     topology: Topology, absent: list[set[str]], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -340,7 +339,8 @@ def test_roles_of_a_twin_that_is_absent_by_round_are_events(method: str, tmp_pat
 
 
 @pytest.mark.parametrize("every", [1, 3])
-@pytest.mark.parametrize("topology", [Complete(twins=4).build(1), slow(RING)])
+@pytest.mark.parametrize("topology", [Complete(twins=4).build(1), RING])
+@pytest.mark.slow
 def test_hybrid_on_lossy_links_loses_less_than_one_round_of_training(
     topology: Topology, every: int, tmp_path: Path
 ) -> None:
