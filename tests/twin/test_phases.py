@@ -12,6 +12,7 @@ from p2pftl.topology.graph import CLOUD
 from p2pftl.twin import io
 from p2pftl.twin import twin as twin_module
 from p2pftl.twin.twin import RoundPhase, Twin
+from tests.support.cases import keep_fast
 from tests.support.policies.lda_sites import make_sites
 from tests.support.twin.driver import MODES, Driver, make_run
 
@@ -40,7 +41,9 @@ def test_twin_state_machine_makes_exactly_the_documented_transitions(
     assert {(old, new) for old, _, new in observed} == {(old, new) for old, _, new in listed}
 
 
-@pytest.mark.parametrize("phase", RoundPhase, ids=lambda phase: phase.name)
+@pytest.mark.parametrize(
+    "phase", keep_fast(RoundPhase, RoundPhase.IDLE), ids=lambda phase: phase.name
+)
 def test_twin_stopped_in_any_phase_stays_stopped(
     phase: RoundPhase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
