@@ -133,7 +133,7 @@ def parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) ->
         site,
         split,
         structures,
-        parse_channel(cells, image),
+        parse_channel(cells),
         tuple(more),
         mask_names,
         mask_values=_parse_mask_values(cells.get("mask_values", ""), where),
@@ -148,14 +148,9 @@ def _parse_mask_values(cell: str, where: str) -> tuple[tuple[int, str], ...]:
     return tuple((int(entry[1]), entry[2]) for entry in entries if entry)
 
 
-def _parse_channel(cells: Mapping[str, str]) -> int | None:
+def parse_channel(cells: Mapping[str, str]) -> int | None:
+    """Return the number of the channel that a line names, or None."""
     return int(cells["channel"]) if cells.get("channel", "").isdecimal() else None
-
-
-def parse_channel(cells: Mapping[str, str], image: Path) -> int | None:
-    """Return the index of a line's volume in its 4-D file, or None for a file of one volume."""
-    # nnU-Net keeps each channel in a file of its own.
-    return None if CHANNEL_NUMBER.search(image.name) else _parse_channel(cells)
 
 
 def list_cases(path: str, table: str | None, notes: WarningCollector) -> CaseList:
@@ -209,7 +204,7 @@ def list_cases(path: str, table: str | None, notes: WarningCollector) -> CaseLis
             DataWarning(codes.PATIENT_IDENTITY, problem, unnamed, len(content.lines), "lines"),
         )
         notes.objections.append(make_unnamed_rows_error(table))
-    channel = _parse_channel(content.lines[0][1])
+    channel = parse_channel(content.lines[0][1])
     has_gaps = names_patients and unnamed > 0
     return CaseList(
         tuple(cases), warnings, names_patients, channel=channel, has_unnamed_lines=has_gaps

@@ -17,6 +17,7 @@ from p2pftl.data.volumes.itk_files import count_itk_voxels, is_itk_file, read_it
 from p2pftl.data.volumes.nifti import (
     IDENTITY_AFFINE,
     UNRELIABLE_ORIENTATIONS,
+    choose_channel,
     count_nifti_voxels,
     read_nifti,
 )
@@ -134,8 +135,8 @@ def convert_to_labels(voxels: Array, where: str) -> tuple[Array, list[int]]:
 
 
 def _select_channel(voxels: Array, channel: int | None, where: str) -> Array:
-    is_unclear = len(voxels) > 1 if channel is None else channel >= len(voxels)
-    if is_unclear:
+    index = choose_channel(len(voxels), channel)
+    if index is None:
         problem = f"the file has {len(voxels)} channels, and it is not clear which to read"
         raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix="store it as a 3-D file")
-    return np.asarray(voxels[channel or 0])
+    return np.asarray(voxels[index])

@@ -56,7 +56,7 @@ def read_nifti(
     Voxels without a scale keep their type, and are memory-mapped if the file is not compressed.
 
     Args:
-        channel: index of the volume in a 4-D file, or None if the file must have a single volume
+        channel: index of the volume to read if the file has several, or None to refuse such a file
 
     Returns:
         The voxels [slices, rows, columns], which are the file's axes in reverse order; their affine
@@ -76,21 +76,28 @@ def read_nifti(
         affine, reasons = _read_affine(image.header)
         shape = image.shape[:3]
         channels = math.prod(image.shape[3:])
-        is_channel_unclear = channels > 1 if channel is None else channel >= channels
+        index = choose_channel(channels, channel)
         if not np.isfinite(affine).all() or np.linalg.cond(affine[:3, :3]) > 1e4:
             problem = "the NIfTI sform or qform is singular or not finite"
-        elif is_channel_unclear:
+        elif index is None:
             problem = (
                 f"the NIfTI file has {channels} channels or time points, and it is not clear which"
-                " is the CT"
+                " to read"
             )
-            fix = "store the CT as a 3-D file, or give its number in the table's column channel"
+            fix = "store one as a 3-D file, or give its number in the table's column channel"
         elif len(shape) == 3 and 0 < min(shape) <= max(shape) <= SIDE_CAP:
-            voxels = _read_voxels(image, path).reshape(*shape, -1)[..., channel or 0].T
+            voxels = _read_voxels(image, path).reshape(*shape, -1)[..., index].T
             if voxels.dtype.kind in "iuf":
                 native = voxels.astype(voxels.dtype.newbyteorder("="), copy=False)
                 return native, affine[:, [2, 1, 0, 3]], reasons
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
+
+
+def choose_channel(count: int, channel: int | None) -> int | None:
+    """Return which of a file's `count` volumes to read, or None if that is not clear."""
+    if count == 1:  # nnU-Net, for example, keeps each channel in a file of its own
+        return 0
+    return channel if channel in range(count) else None
 
 
 def count_nifti_voxels(path: Path, where: str) -> int:

@@ -58,7 +58,7 @@ class VolumeFiles:
     Attributes:
         file: path of the volume file or picture, or None for a DICOM series
         slices: file and frame of each DICOM slice, in order of position
-        channel: index of the volume in a 4-D NIfTI file, or None for a single volume
+        channel: index of the volume to read if the file has several
         masks: format of each mask file: "volume file", "picture", "RTSTRUCT" or "SEG"
         structures: names of the structures to use, or empty for all
         mask_places: for each mask, the position of its file or folder in the user's list

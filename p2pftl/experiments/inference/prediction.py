@@ -635,8 +635,9 @@ def _read_volumes(
         found = [VolumeFiles(str(path), file) for file in volume_files]
     elif others := len(volume_files) - sum(volume.file is not None for volume in found):
         finder.notes.reasons["files"] += [_MASK] * others
+    found = [replace(volume, channel=images.get("channel")) for volume in found]
     for volume in track_items("predicting volumes", found):
-        if volume.file and is_non_ct_channel(volume.file, images.get("channel")):
+        if volume.file and is_non_ct_channel(volume.file, volume.channel):
             finder.notes.reasons["files"].append(_OTHER_CHANNEL)
             continue
         try:

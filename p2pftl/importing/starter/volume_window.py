@@ -38,4 +38,4 @@ def _read_sample(data: ImportedData) -> Iterator[Array]:
             path = resolve_cell_path(row["file"], data.path, "")
             for volume in finder.find_volumes(finder.identify_files(path, ""), path, ""):
                 if volume.file:
-                    yield read_volume_file(volume.file, "", parse_channel(row, volume.file))[0]
+                    yield read_volume_file(volume.file, "", parse_channel(row))[0]

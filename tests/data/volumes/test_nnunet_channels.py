@@ -10,10 +10,13 @@ import numpy as np
 import pytest
 
 from p2pftl.core.errors import DataError
+from p2pftl.experiments.inference.prediction import predict_files
+from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.recognition import import_folder
 from tests.support.data.ct_volume import PIXEL_MM, SECRET, SLICE_MM, make_volume, write_nifti
 from tests.support.data.imports import import_source
+from tests.support.experiments.trained_models import train
 
 HU, MASK = make_volume()
 PET = (HU + 200) * 20
@@ -69,3 +72,27 @@ def test_nnunet_case_with_missing_ct_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "imagesTr" / f"{SECRET}_0001.nii.gz").unlink()
     with pytest.raises(DataError, match=r"E301 .*csv:2"):
         import_source(tmp_path).list_samples({}, 0)
+
+
+@pytest.mark.slow
+def test_prediction_reads_the_trained_channel_of_a_4d_file(tmp_path: Path) -> None:
+    rows = ["file,mask,channel"]
+    for seed in range(6):
+        hu, mask = make_volume(seed)
+        write_nifti(tmp_path / f"{seed}.nii", hu)
+        write_nifti(tmp_path / f"mask{seed}.nii", mask)
+        rows.append(f"{seed}.nii,mask{seed}.nii,1")
+    (tmp_path / "cases.csv").write_text("\n".join(rows))
+    data = {"use": "volumes", "path": tmp_path / "cases.csv", "structures": {"liver": "1|2"}}
+    task = {"use": "segmentation", "patch": [16, 16]}
+    run = train(tmp_path / "run", data, task=task, training={"optimizer": "adam", "steps": 25})
+    files = [tmp_path / "pet.nii", tmp_path / "new/ct.nii"]
+    for file, image in zip(files, (PET, HU), strict=True):
+        write_nifti(file, image)
+    nibabel.save(nibabel.concat_images(files), tmp_path / "new/both.nii")
+    model = load_model(run.path / "models/ct-01.safetensors")
+    paths = [tmp_path / "new/ct.nii", tmp_path / "new/both.nii"]
+    result = predict_files(model, paths, tmp_path / "masks")
+    alone, of_both = (nibabel.load(row["mask"]).get_fdata() for row in result.rows)
+    np.testing.assert_array_equal(of_both, alone)
+    assert np.ptp(alone)
