@@ -291,7 +291,7 @@ def _make_nifti_like_file(mask: Array, volume: Path) -> Any:
 
     with silence_pydicom():
         source: Any = nibabel.load(volume)
-    image = type(source)(mask.T, None)
+    image = type(source)(mask.T.reshape(source.shape[:3]), None)
     for name in _PLACEMENT:
         image.header[name] = source.header[name]
     return image

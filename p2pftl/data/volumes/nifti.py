@@ -74,7 +74,7 @@ def read_nifti(
     with silence_pydicom(), suppress(Exception):  # nibabel's messages contain the path
         image: Any = nibabel.load(path)
         affine, reasons = _read_affine(image.header)
-        shape = image.shape[:3]
+        shape = _get_shape(image.header)
         channels = math.prod(image.shape[3:])
         index = choose_channel(channels, channel)
         if not np.isfinite(affine).all() or np.linalg.cond(affine[:3, :3]) > 1e4:
@@ -109,6 +109,11 @@ def count_nifti_voxels(path: Path, where: str) -> int:
         image: Any = nibabel.load(path)
         return math.prod(map(int, image.shape))
     return 0
+
+
+def _get_shape(header: Any) -> tuple[int, ...]:
+    """Return the sides in space. A 2-D file is a volume of one slice."""
+    return (*header.get_data_shape(), 1)[:3]
 
 
 def _read_voxels(image: Any, path: Path) -> Array:
@@ -146,7 +151,7 @@ def _read_affine(header: Any) -> tuple[Affine, list[SkipReason]]:
 
 def _forms_agree(header: Any) -> bool:
     """Return whether qform and sform put the corners of a volume at the same places."""
-    corners = np.array([*product(*((0, size) for size in header.get_data_shape()[:3]), [1])]).T
+    corners = np.array([*product(*((0, size) for size in _get_shape(header)), [1])]).T
     with suppress(ValueError):  # the qform is not a rotation, or the sform is singular
         moved = np.linalg.solve(header.get_sform(), header.get_qform() @ corners)
         return bool(np.abs(moved - corners).max() <= _FORM_TOLERANCE)

@@ -11,6 +11,7 @@ import pytest
 
 from p2pftl.core.errors import DataError
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
+from p2pftl.data.volumes.mask_writer import write_masks
 from p2pftl.data.volumes.volume_reader import read_volume
 from tests.support.data.ct_volume import write_nifti
 from tests.support.data.scans import BALL_HU, BALL_ML, find_volume, scan_nifti
@@ -148,6 +149,21 @@ def test_4d_nifti_is_accepted_only_with_single_channel(tmp_path: Path) -> None:
     assert read_image(tmp_path, nibabel.concat_images([scan_nifti()]))[0].ndim == 3
     with pytest.raises(DataError, match=r"E330 .*2 channels"):
         read_image(tmp_path, nibabel.concat_images([scan_nifti()] * 2))
+
+
+def test_2d_nifti_is_one_slice_and_gets_a_2d_mask(tmp_path: Path) -> None:
+    scan = scan_nifti().slicer[:, :, 10:11]
+    expected, expected_facts = read_image(tmp_path, scan)
+    flat = nibabel.Nifti1Image(np.asarray(scan.dataobj)[..., 0], scan.affine)
+    flat.set_qform(scan.affine, 1)
+    files = find_volume(tmp_path / "flat.nii", flat)
+    hu, facts = read_volume(files)
+    np.testing.assert_array_equal(hu, expected)
+    np.testing.assert_allclose(facts.geometry.affine, expected_facts.geometry.affine)
+    assert not facts.reasons
+    mask = (hu > hu.mean()).astype(np.uint8)
+    paths, _ = write_masks(mask, facts.geometry, files, {"ball": [1]}, tmp_path / "out/mask", {})
+    np.testing.assert_array_equal(nibabel.load(paths["mask"]).get_fdata(), mask[0].T)
 
 
 def test_nifti_with_wrong_gzip_checksum_is_rejected(tmp_path: Path) -> None:
