@@ -6,10 +6,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 import yaml
 
 from p2pftl.core import codes, events
 from p2pftl.core.findings import Level
+from p2pftl.learning.tasks.segmentation.loss import compute_partial_label_loss
+from p2pftl.learning.tasks.segmentation.patches import PatchTargets
 from p2pftl.reporting.results.checks import assess
 from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.run_state import RunState
@@ -70,6 +73,23 @@ def test_low_loss_or_unfinished_run_gets_no_warning(
     tmp_path: Path, loss: float, status: str
 ) -> None:
     assert not list_warnings(tmp_path, loss, status=status)
+
+
+@pytest.mark.parametrize("balance", [0, 0.3, 1])
+@pytest.mark.parametrize(("found", "is_warned"), [(0.9, False), (0.001, True)])
+def test_verdict_on_a_prediction_does_not_depend_on_the_balance(
+    tmp_path: Path, balance: float, found: float, is_warned: bool
+) -> None:
+    """Half of a structure has the probability `found`, and the other half a tenth of that."""
+    masks = torch.zeros(1, 100, 100, dtype=torch.long)
+    masks[0, :2] = 1
+    inside = torch.full((1, 100, 100), 1e-4)
+    inside[0, 0] = found
+    inside[0, 1] = found / 10
+    logits = torch.stack([1 - inside, inside], 1).log()
+    targets = PatchTargets(masks, torch.ones(1, 1, dtype=torch.bool))
+    loss = float(compute_partial_label_loss(logits, targets, balance))
+    assert bool(list_warnings(tmp_path, loss, f"task.balance={balance}")) == is_warned
 
 
 def test_custom_loss_is_not_judged(tmp_path: Path) -> None:

@@ -78,7 +78,7 @@ DEFAULT_PATCHES = {2: (64, 64), 3: (32, 32, 32)}
 DEFAULT_WIDTHS = {2: 8, 3: 16}
 LEVELS = {2: 4, 3: 3}
 """Levels of the U-Net."""
-HIGH_LOSS = 0.8  # the Dice term alone is about 1 for a network that finds nothing
+LOW_DICE = 0.2  # a run has learnt little if its whole loss exceeds the Dice term of this value
 MIN_SHARE_IN_VIEW = 0.5  # of a slice; with less, a lack of context is the likeliest cause
 
 
@@ -186,7 +186,8 @@ class Segmentation(NetworkTask):
                 f"a patch shows only {100 * share:.0f} % of a typical slice, so first raise"
                 " data.spacing, or task.patch if the structures are thin"
             )
-        return {"limit": HIGH_LOSS, "advice": advice}
+        limit = (1 - self.balance) * (1 - LOW_DICE) - self.balance * math.log(LOW_DICE)
+        return {"limit": limit, "advice": advice}
 
     def build_network(self, data: DataShape) -> nn.Module:
         from p2pftl.learning.tasks.segmentation.network import UNet, VolumeUNet
