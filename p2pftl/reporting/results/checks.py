@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from statistics import fmean
 
 from p2pftl.core import codes
 from p2pftl.core.findings import Finding, Level, read_findings, sort_findings
@@ -212,7 +213,10 @@ def _describe_twins_without_gpu(run: Evidence) -> str:
 
 
 def _describe_high_loss(run: Evidence) -> str:
-    loss = run.state.mean_loss() or 0.0
+    rows = run.state.honest_twin_statuses
+    last = max((row.loss_round for row in rows), default=0)  # a twin that left has an early loss
+    losses = [row.loss for row in rows if row.loss is not None and row.loss_round == last]
+    loss = fmean(losses) if losses else 0.0
     judged = run.facts.loss_limit
     if not (judged and run.state.ran_to_end and loss > judged["limit"]):
         return ""

@@ -76,6 +76,7 @@ class ParticipantStatus:
         lost: whether its process died and was not restarted
         incarnation: 1, and one more after each restart
         round: last round that it has finished, counted from 1
+        loss_round: the round, counted from 0, whose training gave `loss`
         headline_scores: split -> every value of the headline metric so far
         scored_after: split -> round of the last of these values, counted from 1
         best_scores: each model that was the best at its time, with the current best last
@@ -108,6 +109,7 @@ class ParticipantStatus:
     incarnation: int = 1
     round: int = 0
     loss: float | None = None
+    loss_round: int = 0
     headline_scores: dict[str, list[float]] = field(
         default_factory=lambda: {"validation": [], "test": []}
     )
@@ -554,6 +556,7 @@ class RunState:
         row = self.get_participant(event.twin)
         row.activity = "waiting"
         row.loss = event.loss
+        row.loss_round = event.round
 
     def _on_role_changed(self, event: events.RoleChanged) -> None:
         row = self.get_participant(event.twin)

@@ -22,7 +22,7 @@ from tests.support.data.mask_pictures import write_pictures
 
 SCENARIO = {
     "name": "s",
-    "rounds": 1,
+    "rounds": 2,
     "topology": {"use": "ring", "twins": 2},
     "task": {"use": "segmentation", "patch": [24, 24]},
     "data": {"use": "volumes", "pictures": True, "structures": {"kidney": "1"}},
@@ -30,7 +30,10 @@ SCENARIO = {
 
 
 def list_warnings(folder: Path, loss: float, *settings: str, status: str = "done") -> list[str]:
-    """Return the warnings of a run on pictures of 40 x 48 pixels that ends with `loss`."""
+    """Return the warnings of a run on pictures of 40 x 48 pixels that ends with `loss`.
+
+    The second twin leaves after the first round, whose high loss must not count.
+    """
     write_pictures(folder)
     rows = [f"images/{file.name},masks/{file.name}" for file in sorted(folder.glob("images/*"))]
     (folder / "cases.csv").write_text("\n".join(["file,mask", *rows]))
@@ -39,13 +42,14 @@ def list_warnings(folder: Path, loss: float, *settings: str, status: str = "done
     facts: Any = compile_plan(scenario).to_plan_info()
     state = RunState()
     state.apply_event(
-        events.RunPlanned(t=0, name="s", seed=1, rounds=1, classes=(), synthetic=False, facts=facts)
+        events.RunPlanned(t=0, name="s", seed=1, rounds=2, classes=(), synthetic=False, facts=facts)
     )
-    state.apply_event(
-        events.TrainingFinished(
-            t=1, twin="ct-01", round=0, loss=loss, samples=8, steps=1, trained=1
+    for twin, number, own in (("ct-02", 0, 2.0), ("ct-01", 1, loss)):
+        state.apply_event(
+            events.TrainingFinished(
+                t=1, twin=twin, round=number, loss=own, samples=8, steps=1, trained=1
+            )
         )
-    )
     state.apply_event(events.RunFinished(t=2, status=status))
     found = [one for one in assess(Evidence(state)) if one.code == codes.HIGH_TRAINING_LOSS]
     assert all(one.level is Level.WARNING for one in found)
