@@ -119,5 +119,5 @@ def _measure_structure(
 def _make_thumbnail(plane: Array, steps: Floats, order: list[int]) -> Floats:
     """Shrink a volume of one slice, and turn it upright, however its file is oriented."""
     image = Image.fromarray(plane.transpose(order)[0].astype(np.float32))
-    reversed_axes = np.flatnonzero(steps[(1, 0), order[1:]] < 0).tolist()
+    reversed_axes = tuple(np.flatnonzero(steps[(1, 0), order[1:]] < 0).tolist())
     return np.flip(np.array(image.resize(_THUMBNAIL, Image.Resampling.BILINEAR)), reversed_axes)

@@ -294,6 +294,7 @@ class _Rules:
 
     def choose_augmentation(self) -> dict[str, Choice]:
         """Rotate freely only if the anatomy has no top, and mirror only if it has no left."""
+        groups: list[Sequence[CaseFingerprint | StructureFingerprint]]
         groups = [self.cases, *self.structures.values()]
         thumbnails = [np.array([one.thumbnail for one in own]) for own in groups]
         has_left = any(_is_oriented(own, axis=2) for own in thumbnails)
