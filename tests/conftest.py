@@ -38,7 +38,6 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 pytest.register_assert_rewrite("tests.support")
 
-QUICK_TESTS = "not slow and not live"
 WORKER_BYTES = 5 << 29  # 2.5 GiB for a worker of pytest-xdist and the commands that it starts
 RAY_BYTES = 2 << 30  # for the Ray cluster, which only one worker starts
 LONG_TIMEOUT = 2 * 3600  # seconds for a slow or live test
@@ -133,30 +132,28 @@ def use_own_state_home(state_home: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.fixture(scope="session", autouse=True)
-def skip_drawing(pytestconfig: pytest.Config) -> Iterator[None]:
-    """In `make test`, a page has the numbers of each chart in place of its picture.
+def skip_drawing() -> Iterator[None]:
+    """Write the numbers of each chart into a page, in place of its picture.
 
-    Hundreds of runs would take seconds each to draw. Tests with the mark `charts`, runs in a
-    process of their own, and `make test-all` draw them.
+    Thousands of runs would take seconds each to draw. Tests with the mark `charts`, and runs in a
+    process of their own, draw them.
     """
     with pytest.MonkeyPatch.context() as patch:
-        if pytestconfig.option.markexpr == QUICK_TESTS:
-            patch.setattr(Figure, "to_html", _write_numbers)
+        patch.setattr(Figure, "to_html", _write_numbers)
         yield
 
 
 @pytest.fixture(scope="session", autouse=True)
-def skip_worker_processes(pytestconfig: pytest.Config) -> Iterator[None]:
-    """In `make test`, render synthetic CT and decode files in the test's process.
+def skip_worker_processes() -> Iterator[None]:
+    """Render synthetic CT and decode files in the test's process.
 
     Starting a worker for each core costs more than the few images of a test. Runs in a process of
-    their own, the tests of the workers, and `make test-all` do start them.
+    their own, and the tests of the workers, do start them.
     """
     with pytest.MonkeyPatch.context() as patch:
-        if pytestconfig.option.markexpr == QUICK_TESTS:
-            patch.setattr(phantom_cache, "map_in_processes", _map_here)
-            patch.setattr(thorax, "map_in_processes", _map_here)
-            patch.setattr(decode_cache, "SERIAL_SECONDS", math.inf)
+        patch.setattr(phantom_cache, "map_in_processes", _map_here)
+        patch.setattr(thorax, "map_in_processes", _map_here)
+        patch.setattr(decode_cache, "SERIAL_SECONDS", math.inf)
         yield
 
 
