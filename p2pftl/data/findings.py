@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from statistics import mode
 from typing import Literal, TypeVar, get_args
 
 from p2pftl.core import codes
@@ -221,8 +222,12 @@ class WarningCollector:
             self.findings.append(DataWarning(code, problem, count, total, unit))
 
     def make_no_usable_data_error(self, thing: str, where: str, fix: str = "") -> DataError:
-        """Build the error for a data set without usable items, listing the main reasons."""
+        """Build the error for a data set without usable items, listing the main reasons.
+
+        The default for `fix` is the remedy of the most common fault.
+        """
         self.raise_collected_errors()
+        fix = fix or mode([fault.error.fix for fault in self.skipped] or [""])
         counts = Counter(why for reasons in self.reasons.values() for why in reasons)
         text = "; ".join(f"{n} {why.text}" for why, n in counts.most_common(8))
         return DataError(codes.DATA_NOT_FOUND, f"no usable {thing}: {text}", where=where, fix=fix)

@@ -84,7 +84,7 @@ def read_nifti(
                 f"the NIfTI file has {channels} channels or time points, and it is not clear which"
                 " to read"
             )
-            fix = "store one as a 3-D file, or give its number in the table's column channel"
+            fix = "store one as a 3-D file, or list the files in a CSV table with a column channel"
         elif len(shape) == 3 and 0 < min(shape) <= max(shape) <= SIDE_CAP:
             voxels = _read_voxels(image, path).reshape(*shape, -1)[..., index].T
             if voxels.dtype.kind in "iuf":

@@ -57,6 +57,25 @@ def test_nnunet_reader_extracts_ct_channel_from_4d_file(tmp_path: Path) -> None:
     check_ct(tmp_path, "E319")
 
 
+def test_4d_files_without_a_description_are_refused_until_a_table_names_the_channel(
+    tmp_path: Path,
+) -> None:
+    write_set(tmp_path, ["PET", "CT"])
+    files = sorted((tmp_path / "imagesTr").iterdir())
+    name = f"{SECRET}.nii.gz"
+    nibabel.save(nibabel.concat_images(files), tmp_path / "imagesTr" / name)
+    for file in (*files, tmp_path / "dataset.json"):
+        file.unlink()
+    with pytest.raises(DataError) as raised:
+        import_source(tmp_path, broken="skip").list_samples({}, 0)
+    assert raised.value.code == "E301"
+    assert "channel" in raised.value.fix
+
+    (tmp_path / "cases.csv").write_text(f"file,mask,channel\nimagesTr/{name},labelsTr/{name},1")
+    source = import_source(tmp_path, spacing=(SLICE_MM, PIXEL_MM, PIXEL_MM))
+    np.testing.assert_array_equal(source.read(source.list_samples({}, 0).samples).volumes[0], HU)
+
+
 @pytest.mark.parametrize(("names", "notes"), [(["nonCT"], []), (["T2", "ADC"], ["E319"])])
 def test_nnunet_data_without_ct_have_their_first_channel_normalised(
     tmp_path: Path, names: list[str], notes: list[str]
