@@ -139,6 +139,7 @@ class Catalogue:
         is_colour: whether the images are to be read as RGB, see `DataSource.colour`
         has_background: whether label 0 only marks the images without a box, and is no class
         slice_shape: median rows and columns of resampled volumes with masks, or empty
+        share_with_structures: the fraction of the cases with masks whose mask is not empty
         objection: the reason for which differential privacy refuses this cohort, found by
             comparing its patients, or None. It has no effect on the samples.
         faults: a CSV table that names the files that were left out, or empty
@@ -167,6 +168,7 @@ class Catalogue:
     fault_list: Path | None = field(default=None, repr=False, compare=False, kw_only=True)
     has_background: bool = field(default=False, kw_only=True)
     slice_shape: tuple[float, ...] = field(default=(), compare=False, kw_only=True)
+    share_with_structures: float = field(default=1.0, compare=False, kw_only=True)
     objection: DataError | None = field(default=None, repr=False, compare=False, kw_only=True)
 
     def __post_init__(self) -> None:

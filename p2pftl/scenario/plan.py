@@ -271,8 +271,9 @@ class Plan(Federation):
     # ------------------------------------------------------------------ parts of the facts
 
     def _describe_loss_limit(self) -> StoredPlanInfo:
-        limit = self.scenario.task.choose_loss_limit(self.catalogue)
-        has_task_loss = isinstance(self.scenario.training.loss, str)
+        training = self.scenario.training
+        limit = self.scenario.task.choose_loss_limit(self.catalogue, training.batch)
+        has_task_loss = isinstance(training.loss, str)
         return {"loss_limit": limit} if limit and has_task_loss else {}
 
     def _describe_model(self) -> PlannedModelInfo:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from statistics import median
+from statistics import fmean, median
 from typing import Any, ClassVar, cast
 
 import numpy as np
@@ -195,6 +195,7 @@ class Volumes(VolumeSource):
             catalogue,
             samples=tuple(replace(one, nested=nested) for one in cases),
             slice_shape=tuple(map(median, zip(*(one.shape[1:] for one in cases), strict=True))),
+            share_with_structures=fmean(bool(one.present) for one in cases),
         )
 
     def _list_volumes(self, listing: CaseList, finder: VolumeFinder) -> Listing:

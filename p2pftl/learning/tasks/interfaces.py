@@ -248,8 +248,12 @@ class TaskPolicy(Component, ABC):
         """Describe the settings that `fit_to_data` chose, for the printed run plan."""
         return ""
 
-    def choose_loss_limit(self, catalogue: Catalogue) -> LossLimit | None:
-        """Return the training loss that is too high for a finished run, or None if any will do."""
+    def choose_loss_limit(self, catalogue: Catalogue, batch: int) -> LossLimit | None:
+        """Return the training loss that is too high for a finished run, or None if any will do.
+
+        Args:
+            batch: the number of cases in a training step
+        """
         return None
 
     def choose_pooling(self, negative: int | None) -> Pooling | None:

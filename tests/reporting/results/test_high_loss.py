@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 import yaml
@@ -18,7 +19,7 @@ from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from tests.support.data.mask_pictures import write_pictures
+from tests.support.data.mask_pictures import save, write_pictures
 
 SCENARIO = {
     "name": "s",
@@ -29,12 +30,19 @@ SCENARIO = {
 }
 
 
-def list_warnings(folder: Path, loss: float, *settings: str, status: str = "done") -> list[str]:
+def list_warnings(
+    folder: Path, loss: float, *settings: str, status: str = "done", empty: int = 0
+) -> list[str]:
     """Return the warnings of a run on pictures of 40 x 48 pixels that ends with `loss`.
 
     The second twin leaves after the first round, whose high loss must not count.
+
+    Args:
+        empty: how many of the eight masks are empty
     """
     write_pictures(folder)
+    for number in range(empty):
+        save(folder / f"masks/{number}.png", np.zeros((40, 48), np.uint8))
     rows = [f"images/{file.name},masks/{file.name}" for file in sorted(folder.glob("images/*"))]
     (folder / "cases.csv").write_text("\n".join(["file,mask", *rows]))
     (folder / "s.yaml").write_text(yaml.safe_dump(SCENARIO))
@@ -94,6 +102,15 @@ def test_verdict_on_a_prediction_does_not_depend_on_the_balance(
     targets = PatchTargets(masks, torch.ones(1, 1, dtype=torch.bool))
     loss = float(compute_partial_label_loss(logits, targets, balance))
     assert bool(list_warnings(tmp_path, loss, f"task.balance={balance}")) == is_warned
+
+
+@pytest.mark.parametrize(("dice", "is_warned"), [(0.05, True), (0.6, False)])
+def test_batches_of_empty_masks_do_not_hide_a_low_dice(
+    tmp_path: Path, dice: float, is_warned: bool
+) -> None:
+    """With six of eight masks empty, 9 of 16 batches of two cases have no Dice loss."""
+    loss = 7 / 16 * (1 - dice)
+    assert bool(list_warnings(tmp_path, loss, "training.batch=2", empty=6)) == is_warned
 
 
 def test_custom_loss_is_not_judged(tmp_path: Path) -> None:

@@ -177,7 +177,7 @@ class Segmentation(NetworkTask):
     def describe_goal(self, classes: tuple[str, ...]) -> str:
         return f"to segment structures ({', '.join(classes)})"
 
-    def choose_loss_limit(self, catalogue: Catalogue) -> LossLimit:
+    def choose_loss_limit(self, catalogue: Catalogue, batch: int) -> LossLimit:
         sides = zip(self.window[-2:], catalogue.slice_shape, strict=False)
         share = math.prod(min(1, patch / image) for patch, image in sides)
         advice = "raise rounds first, and then try a lower training.lr"
@@ -187,6 +187,8 @@ class Segmentation(NetworkTask):
                 " data.spacing, or task.patch if the structures are thin"
             )
         limit = (1 - self.balance) * (1 - LOW_DICE) - self.balance * math.log(LOW_DICE)
+        # A batch of empty masks has no Dice loss, however little the network has learnt.
+        limit *= 1 - (1 - catalogue.share_with_structures) ** batch
         return {"limit": limit, "advice": advice}
 
     def build_network(self, data: DataShape) -> nn.Module:
