@@ -89,7 +89,7 @@ check: $(DEV)
 	$(BIN)/ruff format --check .
 	$(BIN)/python tests/project/check_source.py
 	$(BIN)/mypy
-	$(BIN)/lint-imports --no-cache
+	$(BIN)/lint-imports --no-cache --config tests/project/import_contracts.toml
 
 guard: $(DEV)
 	$(BIN)/python -m benchmarks.guard $(or $(BASE),HEAD)

@@ -27,7 +27,7 @@ def test_core_modules_do_not_import_heavy_dependencies() -> None:
 
 def test_every_part_of_a_divided_package_has_a_layer() -> None:
     root = Path(__file__).parents[2]
-    settings = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))
+    settings = tomllib.loads((root / "tests/project/import_contracts.toml").read_text("utf-8"))
     contract = settings["tool"]["importlinter"]["contracts"][0]
     layers = {name for layer in contract["layers"] for name in layer.split(" | ")}
     for package in contract["exhaustive_ignores"]:
