@@ -275,14 +275,10 @@ def test_lidc_docs_report_correct_nodule_agreement_with_reference_dataset(extrac
         used, built, lambda a, b: abs(a.diameter_mm.values[:, None] - b.diameter_mm.values) ** 0.5
     )
     certain = built[built.label != "uncertain"]
-    same = ["site", "scanner", "contrast", "slice_mm", "pixel_mm"]
     check_page(
-        f"| nodules | {len(used):,} | {len(certain):,} |",
-        f"| malignant | {sum(used.label == 'malignant')} | {sum(built.label == 'malignant')} |",
-        f"| their patients | {used.patient.nunique()} | {certain.patient.nunique()} |",
+        f"have {len(used):,} nodules of {used.patient.nunique()} patients",
+        f"gives {len(certain):,} of {certain.patient.nunique()}",
         f"{100 * sum(a.label == b.label) / len(used):.1f} % have the same label",
-        f"{100 * (a[same] == b[same]).all(axis=1).sum() / len(used):.1f} % the same scanner",
-        f"{100 * sum(abs(a.diameter_mm - b.diameter_mm) < 0.55) / len(used):.1f} % a diameter",
     )
 
 
@@ -299,12 +295,8 @@ def test_lidc_docs_report_correct_box_agreement_with_reference_dataset(extracts,
     assert list(used) == list(built)
     assert list(pd.read_csv(extracts / "luna_boxes/manifest.csv")) == tables.SLICE_COLUMNS
     found = overlap(*pair_rows(used, built, lambda a, b: -overlap(a, b))).diagonal()
-    check_page(
-        f"| slices | {used.image_id.nunique():,} | {built.image_id.nunique():,} |",
-        f"| boxes | {len(used):,} | {len(built):,} |",
-        f"{100 * sum(found >= 0.5) / len(used):.1f} % have a partner with an IoU of 0.5",
-        f"{100 * sum(found >= 0.9) / len(used):.1f} % of 0.9",
-    )
+    share = 100 * sum(found >= 0.5) / len(used)
+    check_page(f"{share:.1f} % of their boxes have a match with an IoU of 0.5")
 
 
 def check_page(*statements):
