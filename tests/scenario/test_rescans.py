@@ -23,6 +23,7 @@ from p2pftl.scenario.rescans import rescan_shards
 from p2pftl.scenario.serialize import dump_scenario
 from tests.support.cases import keep_fast
 from tests.support.data.hospital import make_slice, save
+from tests.support.hospital.nodes import write_pictures
 from tests.support.runs import run_locally
 from tests.support.scanner.stored_ct import draw_body, make_scenario, write_sources
 from tests.support.setting_effects import list_keys, record_run
@@ -309,7 +310,9 @@ def test_incident_shifts_stored_volumes_until_their_quarantine(kind, sources, tm
 
 def test_local_baseline_of_private_run_gets_the_same_images_after_an_incident(sources, tmp_path):
     step = {"kind": "hu_step", "twin": "ct-01", "at": 1, "hu": 100}
-    keys = {"method": "gossip_lda", "privacy": {"epsilon": 8}, "device": DEVICE, "rounds": 2}
+    write_pictures(tmp_path / "public", 0, learnable=True, count=100)  # the default is slow to draw
+    privacy = {"epsilon": 8, "public": str(tmp_path / "public")}
+    keys = {"method": "gossip_lda", "privacy": privacy, "device": DEVICE, "rounds": 2}
     data = sources["dicom"]["data"] | {"test": 0.4, "validation": 0.01}
     plan = compile_plan(make_scenario(tmp_path, keys, data=data, incidents=[step]))
     private, alone = (
