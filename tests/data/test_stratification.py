@@ -15,7 +15,7 @@ from p2pftl.data.cohort import Catalogue, Sample
 from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.near_copies import compute_signature
-from p2pftl.data.sources.copy_groups import group_near_copies
+from p2pftl.data.sources.copy_groups import group_near_copies, merge_near_copies
 from p2pftl.data.sources.images import Images
 from p2pftl.data.split import BySite, Iid
 
@@ -58,7 +58,8 @@ def add_near_copies(catalogue: Catalogue, sites: Sequence[str], part: str, seed:
         samples.append(replace(samples[row], index=9, patient=f"copy{row}", site=site, split=part))
         images.append(0.8 * images[row] + generator.normal(0, 0.02, (24, 24)))
     signatures = [*map(compute_signature, images)]
-    return group_near_copies(replace(catalogue, samples=tuple(samples)), signatures, Images())
+    grouped = group_near_copies(replace(catalogue, samples=tuple(samples)), signatures, Images())
+    return merge_near_copies(grouped)
 
 
 def name_twins(sites: Sequence[object]) -> list[str]:

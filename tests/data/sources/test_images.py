@@ -402,7 +402,7 @@ def test_broken_class_folder_symlink_raises_even_in_skip_mode(tmp_path: Path) ->
 @pytest.mark.slow
 def test_image_source_lists_and_reads_real_covid_dataset() -> None:
     source = Images(str(DATA / "sars_cov2_ct"), block=10)
-    catalogue = source.list_samples({}, 0)
+    catalogue = list_whole_study(source, {}, 0)
     assert catalogue.classes == ("COVID", "NonCOVID")
     assert Counter(s.label for s in catalogue.samples) == {0: 313, 1: 308}
     assert len({s.patient for s in catalogue.samples}) == 57  # 63 blocks, some share near copies
@@ -421,7 +421,7 @@ def test_image_source_lists_and_reads_real_covid_dataset() -> None:
 @pytest.mark.slow
 def test_image_source_reads_real_lung_cancer_dataset() -> None:
     source = Images(str(DATA / "iqothnccd_ct"), size=64, block=5)
-    catalogue = source.list_samples({}, 0)
+    catalogue = list_whole_study(source, {}, 0)
     assert catalogue.classes == ("benign", "malignant", "normal")
     assert len(catalogue.samples) == 120
     assert len({s.patient for s in catalogue.samples}) == 20  # near copies link some of 24 blocks
