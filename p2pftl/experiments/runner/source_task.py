@@ -26,8 +26,8 @@ from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.data.cohort import Sample
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, SCENARIO_FILE, START_WEIGHTS_FOLDER
+from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.networks.model_file import read_model_file
-from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.results import summary
 from p2pftl.reporting.results.evaluation.headline import (
@@ -110,7 +110,6 @@ class SourceStage:
         Raises:
             UsageError: E619, if the run is not complete or of another scenario; E510, if the
                 weights cannot be written
-            ScenarioError: E127, if the model lacks parameters that the target needs
         """
         source_summary = read_source_summary(folder, self.scenario)
         file = self._write_start_weights(folder)
@@ -189,28 +188,23 @@ class SourceStage:
     def _write_start_weights(self, folder: Path) -> Path:
         """Save the pretrained weights that the main run starts from, and return the path.
 
-        Its name depends on the parameters, and several runs may write it at the same time.
+        The file holds the frozen and unread layers too, and each network takes the layers that it
+        has. Several runs may write the file at the same time.
         """
-        names = self._list_start_parameters()
-        digest = hashlib.sha256(" ".join(names).encode()).hexdigest()[:8]
-        file = folder / START_WEIGHTS_FOLDER / f"{self.task.model}-{digest}.safetensors"
+        part = "whole" if self.task.head else "backbone"
+        file = folder / START_WEIGHTS_FOLDER / f"{self.task.model}-{part}.safetensors"
         if file.is_file():
             return file
         attackers = list_attackers(self.scenario.attacks)
         model = _load_source_model(folder / MODELS_FOLDER, self.task.model, attackers)
-        if missing := [name for name in names if name not in model]:
-            more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
-            problem = (
-                f"the model of the source task {self.scenario.name} lacks"
-                f" {', '.join(missing[:3])}{more}"
-            )
-            fix = "give the source task and the target the same backbone"
-            raise ScenarioError(codes.INVALID_WEIGHTS, problem, fix=fix)
+        layout = strip_extra_layout(self.plan.layout)
+        omitted = () if self.task.head else layout.names_in_groups(layout.depth - 1)
+        weights = {name: tensor for name, tensor in model.items() if name not in omitted}
         from safetensors.numpy import save
 
         try:
             make_private_folder(file.parent)
-            write_atomically(file, save({name: model[name] for name in names}))
+            write_atomically(file, save(weights))
         except OSError as error:
             raise UsageError(
                 codes.OUTPUT_NOT_WRITABLE,
@@ -219,13 +213,6 @@ class SourceStage:
                 fix="free some space",
             ) from error
         return file
-
-    def _list_start_parameters(self) -> list[str]:
-        scenario = self.target.scenario
-        source = self.plan.layout
-        classes = self.target.catalogue.classes
-        data = DataShape(classes, scenario.data.source.size, scenario.model)
-        return list(scenario.task.list_source_parameters(data, source, head=self.task.head))
 
 
 def read_source_summary(folder: Path, scenario: Scenario) -> Mapping[str, Any]:

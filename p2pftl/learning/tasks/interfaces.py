@@ -340,20 +340,6 @@ class TaskPolicy(Component, ABC):
         """
         ...
 
-    def list_source_parameters(
-        self, data: DataShape, source: ParameterLayout, *, head: bool
-    ) -> list[str]:
-        """Return the names of the parameters that are taken from the model of a source task.
-
-        Args:
-            data: classes and size of the data of this task
-            source: layout of the source task's network
-            head: whether to take the last layer group too
-        """
-        layout = self.get_layout(data)
-        last = () if head else layout.names_in_groups(layout.depth - 1)
-        return [name for name in layout.names if name not in last]
-
     @abstractmethod
     def build_task(self, setup: TwinSetup) -> Task:
         """Build one twin's learner. This runs in the twin's process."""

@@ -66,7 +66,7 @@ def load_pretrained_backbone(spec: PretrainedSpec) -> tuple[Backbone, bool]:
         weights = download_torchvision_weights(spec, where)
     is_ours = spec.weights is not None and (
         read_card(Path(spec.weights)) is not None
-        or any(n.startswith("backbone.") for n in weights or ())
+        or any(name.startswith(("backbone.", "body.backbone.")) for name in weights or ())
     )
     if spec.head and not is_ours:
         problem = "the pretrained weights have no head for your classes"

@@ -17,7 +17,6 @@ from annotated_types import Ge, Interval, Le
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.metrics import Metric, MetricSet
-from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.optional import require_packages
 from p2pftl.core.utils.rng import derive_seed
@@ -228,13 +227,6 @@ class Detection(NetworkTask):
         from p2pftl.learning.tasks.detection.network import detect_boxes
 
         return [detect_boxes(network, cohort.images([k])) for k in range(len(cohort))]
-
-    def list_source_parameters(
-        self, data: DataShape, source: ParameterLayout, *, head: bool
-    ) -> list[str]:
-        """Return the names of the source classifier's parameters, excluding its head."""
-        last = source.names_in_groups(source.depth - 1)
-        return [name for name in source.names if name not in last]
 
     def build_learner(self, setup: TwinSetup) -> Task:
         from p2pftl.learning.tasks.detection.learner import DetectionLearner

@@ -22,7 +22,8 @@ from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.hospital.live_scenario import load_scenario_from_dict
 from p2pftl.learning.networks.model_file import encode_card, read_model_file
 from tests.support import hub
-from tests.support.cases import keep_fast
+from tests.support.cases import keep_fast, slow
+from tests.support.data import mask_pictures
 from tests.support.hospital import nodes
 from tests.support.runs import CliResult, run_locally, write_scenario
 
@@ -125,9 +126,9 @@ def test_load_model_rejects_missing_or_modified_backbone_file(folder: Path) -> N
 def test_malicious_model_file_cannot_trigger_monai_download(folder: Path, monkeypatch: Any) -> None:
     pytest.importorskip("monai")
     monkeypatch.setattr("socket.socket.connect", lambda *_: pytest.fail("a download"))
-    card, tensors = read_model_file(
-        run(folder, transfer="full").folder / "models/ct-01.safetensors"
-    )
+    trained = run(folder, transfer="full").folder / "models/ct-01.safetensors"
+    complete, _ = export_model(load_model(trained), "safetensors", folder / "exported")
+    card, tensors = read_model_file(complete)
     for model, code in (
         ({"use": "monai.networks.nets:HoVerNet", "pretrained_url": "http://a/b"}, "E139"),
         ({"use": "monai.networks.nets:EfficientNetBN", "model_name": "efficientnet-b0"}, "E502"),
@@ -195,6 +196,60 @@ def test_saved_lora_model_can_initialize_another_run(folder: Path) -> None:
     images = torch.rand(2, 1, hub.SIDE, hub.SIDE)
     before, after = load_model(file), load_model(second.folder / "models/ct-02.safetensors")
     torch.testing.assert_close(after.network(images), before.network(images))
+
+
+BOXES = {"use": "synthetic_boxes", "patients": 10, "slices": 1, "size": 128}
+STAGES: dict[str, dict[str, Any]] = {
+    "full": {"transfer": "full"},
+    "last-blocks": {"transfer": "last_blocks"},
+    "all-layers": {"transfer": "full", "model": {"use": "./tiny", "embedding": "all"}},
+    "masked-images": {"transfer": "full", "task": "masked_images"},
+    "detection": {"task": "detection", "data": BOXES},
+    "segmentation": {
+        "task": {"use": "segmentation", "patch": [24, 24]},
+        "data": {"use": "volumes", "path": "cases.csv", "pictures": True, "structures": {"a": "1"}},
+    },
+}
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("full", "full"),
+        slow("last-blocks", "full"),
+        slow("masked-images", "full"),
+        slow("full", "all-layers"),
+        slow("all-layers", "full"),
+        slow("full", "detection"),
+        slow("last-blocks", "detection"),
+        slow("full", "segmentation"),
+        slow("segmentation", "segmentation"),
+    ],
+)
+def test_target_starts_from_the_trained_frozen_and_unread_layers_of_its_source(
+    folder: Path, first: str, second: str
+) -> None:
+    """The default embedding does not read the last stage, which a later task may need."""
+    mask_pictures.write_pictures(folder)
+    rows = [f"images/{file.name},masks/{file.name}" for file in sorted(folder.glob("images/*"))]
+    (folder / "cases.csv").write_text("\n".join(["file,mask", *rows]))
+    nodes.write_pictures(folder / "other", 2)
+    pretraining = {"data": BASE["data"] | {"path": "other"}} | STAGES[first]
+    write_scenario(folder, BASE, name="source", **pretraining)
+    start = {"scenario": "source.yaml", "model": "ct-01", "overlap": first == "segmentation"}
+    unchanged = BASE["training"] | {"lr": 1e-12}
+    ran = run(folder, source=start, training=unchanged, **STAGES[second])
+    source, target = (
+        {
+            name.removeprefix("body."): tensor
+            for name, tensor in read_model_file(file / "models/ct-01.safetensors")[1].items()
+        }
+        for file in (ran.folder / "source", ran.folder)
+    )
+    convolutions = [name for name in target if "backbone" in name and target[name].ndim == 4]
+    assert len(convolutions) >= 5
+    for name in convolutions:
+        assert target[name] == pytest.approx(source[name], abs=1e-8)
 
 
 @pytest.mark.slow

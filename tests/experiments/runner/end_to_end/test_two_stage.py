@@ -508,7 +508,7 @@ def test_mismatched_or_incomplete_pretraining_folder_is_rejected(
         SourceStage.from_target(plan).load_target_federation(tmp_path)
 
 
-def test_loading_source_weights_ignores_extra_tensors_and_rejects_missing_ones(
+def test_source_model_that_lacks_a_tensor_is_rejected(
     target: Path, run_target: CliResult, tmp_path: Path
 ) -> None:
     def save_file(tensors: dict[str, np.ndarray], file: Path) -> None:
@@ -520,21 +520,13 @@ def test_loading_source_weights_ignores_extra_tensors_and_rejects_missing_ones(
     for name in ("summary.json", "scenario.yaml"):
         (source / name).write_bytes((run_target.folder / "source" / name).read_bytes())
     model = load_file(run_target.folder / "source" / "models" / "ct-01.safetensors")
-    save_file(
-        {**model, "decoder.weight": np.ones(3, np.float32)}, source / "models" / "ct-01.safetensors"
-    )
-    assert "decoder.weight" not in load_file(
-        str(stage.load_target_federation(source).scenario.model.weights)
-    )
-    for file in (source / "start").iterdir():
-        file.unlink()
     lacks = min(model)
     save_file(
         {name: tensor for name, tensor in model.items() if name != lacks},
         source / "models" / "ct-01.safetensors",
     )
-    with pytest.raises(ScenarioError, match=rf"E127.*stage-1 lacks {lacks}"):
-        stage.load_target_federation(source)
+    with pytest.raises(ScenarioError, match=rf"E127.*missing {lacks}"):
+        compile_plan(stage.load_target_federation(source).scenario)
 
 
 def test_scenario_with_source_task_round_trips_through_yaml(target: Path, tmp_path: Path) -> None:

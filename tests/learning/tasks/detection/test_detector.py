@@ -101,9 +101,7 @@ def test_detector_backbone_matches_timm_feature_maps_and_rejects_vit(tmp_path: P
 
 def test_detector_initialises_from_classifier_or_detector_weights(tmp_path: Path) -> None:
     classifier, file = build_model(COMPACT, 2, 5), str(tmp_path / "start.safetensors")
-    names = TASK.list_source_parameters(DataShape(CLASSES, 64), classifier.layout, head=False)
-    tensors = classifier.layout.unflatten(classifier.to_vector())
-    save_file({name: tensors[name] for name in names}, file)
+    save_file(classifier.layout.unflatten(classifier.to_vector()), file)
     first = build(ModelSpec(weights=file))
     assert first.module.body.backbone.block2[0].weight.equal(classifier.module.block2[0].weight)
     save_file(first.layout.unflatten(first.to_vector()), file)
