@@ -13,7 +13,7 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 import p2pftl
-from p2pftl.core import events
+from p2pftl.core import codes, events
 from p2pftl.experiments.runner.attack_impact import AttackImpactCheck
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.attacks.interfaces import ScriptedAttack
@@ -215,8 +215,9 @@ def test_chance_level_accuracy_warns_and_degrades_only_longer_runs(
     words = [word for setting in settings for word in ("--set", setting)]
     ran = run_locally(SCENARIO, *words, out=tmp_path / "run")
     assert (ran.code, len(ran.summary["reasons"])) == (code, code > 0)
-    assert "no better than chance" in ran.out
-    assert "no better than chance" in ran.page
+    finding = codes.LEARNT_NOTHING if code else codes.NOT_BEYOND_CHANCE
+    assert finding in ran.out
+    assert finding in {one["code"] for one in ran.summary["findings"]}
 
 
 @pytest.mark.slow
@@ -245,9 +246,8 @@ def test_label_flip_attack_evades_update_filter_and_degrades_run(tmp_path: Path)
 def test_forged_round_numbers_cause_skips_only_when_attackers_exceed_tolerance(
     tmp_path: Path,
 ) -> None:
-    attacks = [{"use": "FalseRound", "twins": ATTACKERS[:2], "ahead": 3}]
+    attacks = [{"use": FalseRound, "twins": ATTACKERS[:2], "ahead": 3}]
     small = {"attacks": attacks, "data": {"images": 180, "split": "iid"}}
-    small["classes"] = {"FalseRound": FalseRound}
     for witnesses, is_misled in ((1, True), (2, False)):
         run = run_attack(tmp_path / str(witnesses), pace={"witnesses": witnesses}, **small)
         assert ("skipped" in str(run.summary["reasons"])) == is_misled

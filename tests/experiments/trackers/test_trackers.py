@@ -161,7 +161,7 @@ def test_mlflow_uses_configured_uri_and_server_outage_does_not_fail_run(
         out=scenario_folder / "run",
     )
     assert ran.code == 0
-    assert "note MLflow stopped" in ran.out
+    assert "MLflow stopped" in ran.out
     refused = export("run", "--to", "mlflow", "--uri", down)
     assert refused.exit_code == 2
     assert "E510" in refused.output

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 from scipy import stats
@@ -12,6 +14,7 @@ from p2pftl.experiments.comparison.analysis.run_results import RunResult
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.run_matrix import Variant
 from p2pftl.reporting.results.evaluation.partial_scores import PerCaseScores
+from p2pftl.scenario.load import load_scenario
 from tests.support.experiments.compared_predictions import judged
 
 pytestmark = pytest.mark.slow
@@ -19,6 +22,7 @@ pytestmark = pytest.mark.slow
 TRIALS, PATIENTS, TRUTH = 400, 30, 0.6
 ACCURACY = MetricSet((Metric("accuracy"),))
 NAMES = ("one", "other")
+QUICKSTART = Path(__file__).parents[4] / "scenarios/quickstart.yaml"
 
 
 def make_run(name: str, seed: int, value: float, **details) -> RunResult:
@@ -60,7 +64,9 @@ def simulate_answers(trial: int, seeds: int, is_shared: bool) -> list[RunResult]
 
 def measure_rates(simulate, seeds: int, is_shared: bool, trials: int = TRIALS) -> np.ndarray:
     """Return the coverage of a mean, that of a difference, and the rate of false verdicts."""
-    variants, outcomes = [Variant(name, None) for name in NAMES], []
+    scenario = load_scenario(QUICKSTART)
+    variants = [Variant(name, scenario) for name in NAMES]
+    outcomes = []
     for trial in range(trials):
         runs = simulate(trial, seeds, is_shared)
         row = ComparisonResults(variants, runs, "one").tables["accuracy"][1]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 import numpy.typing as npt
 import pytest
@@ -11,6 +13,7 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.analysis.run_results import RunResult
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.run_matrix import Variant
+from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.schema import Scenario
 
 PATIENTS = 100
@@ -35,7 +38,9 @@ def measure_accuracy(classes: Integers, inputs: Floats, order: Integers) -> floa
     return float(np.mean(predicted == classes[test]))
 
 
-def compare_equal_methods(trial: int, seeds: int, *, new_patients: bool) -> ComparisonResults:
+def compare_equal_methods(
+    scenario: Scenario, trial: int, seeds: int, *, new_patients: bool
+) -> ComparisonResults:
     rng, runs = make_generator(trial, "equal methods", seeds), []
     classes, measurements = draw_patients(rng)
     for seed in range(seeds):
@@ -50,7 +55,6 @@ def compare_equal_methods(trial: int, seeds: int, *, new_patients: bool) -> Comp
                     ACCURACY, test_train_ratio=0.0 if new_patients else 0.25,
                 )
             )  # fmt: skip
-    scenario = Scenario.__new__(Scenario)  # the tables do not read it
     return ComparisonResults([Variant("one", scenario), Variant("other", scenario)], runs, "one")
 
 
@@ -60,8 +64,9 @@ def compare_equal_methods(trial: int, seeds: int, *, new_patients: bool) -> Comp
 def test_comparison_of_equivalent_methods_has_low_false_positive_rate(
     seeds: int, new_patients: bool
 ) -> None:
+    scenario = load_scenario(Path(__file__).parents[4] / "scenarios/quickstart.yaml")
     claims = [
-        compare_equal_methods(trial, seeds, new_patients=new_patients)
+        compare_equal_methods(scenario, trial, seeds, new_patients=new_patients)
         .tables["accuracy"][1]
         .verdict.claim  # type: ignore[union-attr]
         for trial in range(200)
