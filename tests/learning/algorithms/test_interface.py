@@ -242,7 +242,8 @@ def test_python_api_accepts_objects_as_settings_and_saves_them_in_run_config(
     counts = torch.cat([client.labels for client in read_inputs(scenario)[1]]).bincount()
     saved = load((tmp_path / "run/models/ct-01.safetensors").read_bytes())
     np.testing.assert_allclose(saved["5.bias"], 2 * counts.numpy() / 4)
-    recorded: Any = load_scenario(tmp_path / "run/scenario.yaml")
+    # A custom object is not saved, unlike the built-in ones.
+    recorded: Any = load_scenario(tmp_path / "run/scenario.yaml", ["algorithm=null"])
     assert recorded.cloud.coordinator == FedAvgM(momentum=0.5)
     assert (recorded.training.lr, recorded.incidents) == (0.01, (crash,))
 
