@@ -46,6 +46,6 @@ def test_privacy_budget_counts_steps_repeated_after_sigkill_and_resume(
     assert paid > STEPS * kept  # else no round was repeated, and this test shows nothing
     assert spent[kept:] == [paid + STEPS * fits for fits in range(1, ROUNDS - kept + 1)]
     assert ran.summary["privacy"]["twins"]["ct-01"]["steps"] == spent[-1]
-    audit = CliRunner().invoke(app, ["audit", str(out), "--shadows", "0"])
+    audit = CliRunner().invoke(app, ["audit", str(out), "--shadows", "0", "--trust"])
     assert audit.exit_code == 0, audit.stderr
     assert f"{ran.summary['privacy']['epsilon']:g} per patient" in audit.stdout
