@@ -188,8 +188,8 @@ class SourceStage:
     def _write_start_weights(self, folder: Path) -> Path:
         """Save the pretrained weights that the main run starts from, and return the path.
 
-        The file holds the frozen and unread layers too, and each network takes the layers that it
-        has. Several runs may write the file at the same time.
+        The file holds the whole source model, including its frozen and unread layers. The head is
+        left out unless the task asks for it. Several runs may write the file at the same time.
         """
         part = "whole" if self.task.head else "backbone"
         file = folder / START_WEIGHTS_FOLDER / f"{self.task.model}-{part}.safetensors"
