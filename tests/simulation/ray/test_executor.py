@@ -211,6 +211,10 @@ def test_ray_dashboard_shows_twins_and_rounds_in_browser(
     conduct(run, executor, tmp_path, crews=[("north",), ("south", "west")])
     with open_actors_page(executor.cluster.dashboard) as page:
         page.get_by_role("row").filter(has_text="ALIVE").get_by_text("south, west").wait_for()
+        # `ray.init` has no option for the agent's port, and the logs come from the agent.
+        agent_log = executor.cluster.folder / "ray/session_latest/logs/dashboard_agent.log"
+        if "Failed to start HTTP server" in agent_log.read_text():
+            pytest.skip("another Ray cluster on this machine has the port of the dashboard agent")
         open_actor(page, "north")
         for number in (1, 2):
             page.get_by_text(re.compile(f"north at .* round {number} done")).wait_for()
