@@ -283,6 +283,7 @@ def test_run_command_exits_degraded_and_reports_reason_after_node_failure(
         cluster.remove_node(large, allow_graceful=False)
         assert run.ended() == 3, run.said
     ended = CliResult(3, run.said, "", tmp_path / "out")
-    assert "ct-01 died: its machine is gone" in ended.summary["reasons"]
+    # The run reserves a core for each twin, and the largest machine gets at least one of them.
+    assert any("died: its machine is gone" in reason for reason in ended.summary["reasons"])
     assert [twin["rounds"] for twin in ended.summary["twins"].values()] == [30, 30, 30]
     assert "its machine is gone" in ended.page
