@@ -142,7 +142,9 @@ def test_virtual_host_throttles_uplink_and_counts_bytes_sent(north: Host, south:
 
 def test_virtual_host_connection_reset_hits_client_and_server(north: Host, south: Host) -> None:
     log = south.home / "log"
-    client = north.start(["python", "-c", CLIENT, south.address, 80, 1, "hold"], log=log)
+    # In the server's log, the client's traceback could split the line that the test awaits.
+    command: list[str | int] = ["python", "-c", CLIENT, south.address, 80, 1, "hold"]
+    client = north.start(command, log=north.home / "client.log")
     wait_until(lambda: "received" in log.read_text())
     north.reset_connections(80)
     assert client.wait(10) == 1
