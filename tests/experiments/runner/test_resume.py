@@ -236,7 +236,9 @@ def test_async_run_resumed_after_first_twin_finished_can_be_extended(
         if isinstance(event, TwinDone):
             signal.raise_signal(signal.SIGINT)
 
-    changes = ("pace=asynchronous", "twins.ct-03.speed=0.2", "checkpoint.seconds=0")
+    # Without a short deadline, the fast twins would wait for the slow one in their last round.
+    pace = "pace={use: asynchronous, deadline: 0.2}"
+    changes = (pace, "twins.ct-03.speed=0.2", "checkpoint.seconds=0")
     arguments = [part for change in changes for part in ("--set", change)]
     out = tmp_path / "run"
     with monkeypatch.context() as patch:
