@@ -30,7 +30,9 @@ KILLS = 20
 def measure_return(site: Hospital, witness: Hospital, revivals: int) -> int:
     """Wait for a twin's next revival; return how many rounds pass until `witness` merges it."""
     wait_until(lambda: site.node.poll() is not None or site.find(events.Revived)[revivals:])
-    ready, since = witness.round, site.find(events.Revived)[revivals].t
+    assert site.find(events.Revived)[revivals:], f"{site.name} has ended without a revival"
+    ready = witness.round
+    since = site.find(events.Revived)[revivals].t
 
     def find_merges() -> set[int]:
         sent = {one.round for one in site.find(events.MessageSent) if one.t >= since}
@@ -94,7 +96,7 @@ def test_live_sites_finish_despite_outage_and_loss_of_server_and_relay(net: Netw
     assert back - others <= 3
     assert len(lonely.grep(r"cut off.* a \(.* b \(")) == len(lonely.grep("site is back")) == 1
     assert len(lonely.grep("cannot reach|is absent|waits")) == 1
-    assert len(witness.grep("ct-03 .*absent")) == len(witness.grep("ct-03 is back")) == 1
+    assert len(witness.grep("ct-03 at z is absent")) == len(witness.grep("ct-03 is back")) == 1
     cloud.node.kill()
     witness.reach(witness.round + 2)
     first.node.kill()
