@@ -13,7 +13,7 @@ METHODS = {
     "gossip-0": "gossip transfer",
     "gossip-1": "gossip transfer, rescans",
     "gossip-4": "gossip transfer, rescans of weight 4",
-    "shared-1": "gossip transfer, rescans, no peer weights",
+    "shared-1": "gossip transfer, rescans, shared head",
     "blur-0": "gossip transfer, blur",
     "fedavg-0": "FedAvg",
     "fedavg-1": "FedAvg, rescans",
