@@ -286,10 +286,13 @@ def test_unlike_networks_distil_from_a_public_dataset_of_other_items() -> None:
 
     # The site "small" has seen one class only, so it can learn the other only from its neighbour.
     rows, labels = make_rows(40, 1)
+    with torch.random.fork_rng():  # a given module keeps its weights, which decide the scores
+        torch.manual_seed(0)
+        small_model = Recording(6)
     run_fedmd = partial(
         train,
         model=lambda: nn.Sequential(nn.Linear(6, 2)),
-        twins={"small": {"model": Recording(6), "training": {"batch": 8}}},
+        twins={"small": {"model": small_model, "training": {"batch": 8}}},
         data={"large": make_rows(400, 0), "small": (rows[labels == 0], labels[labels == 0])},
         test=make_rows(100, 2),
         training={"lr": 0.05, "batch": 16},
