@@ -213,7 +213,7 @@ def test_ray_dashboard_shows_twins_and_rounds_in_browser(
         page.get_by_role("row").filter(has_text="ALIVE").get_by_text("south, west").wait_for()
         # `ray.init` has no option for the agent's port, and the logs come from the agent.
         agent_log = executor.cluster.folder / "ray/session_latest/logs/dashboard_agent.log"
-        if "Failed to start HTTP server" in agent_log.read_text():
+        if "52365): address already in use" in agent_log.read_text():
             pytest.skip("another Ray cluster on this machine has the port of the dashboard agent")
         open_actor(page, "north")
         for number in (1, 2):
