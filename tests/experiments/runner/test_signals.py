@@ -142,7 +142,7 @@ MOMENTS: list[tuple[str, float, int, tuple[str, ...]]] = [
     ("start", 0.45, signal.SIGINT, ()),
     ("start", 0.6, signal.SIGTERM, ()),
     ("reading the scenario", 0.1, signal.SIGINT, ()),
-    ("studies \\d+/24", 0.0, signal.SIGTERM, ("--set", "data.cache=FRESH")),
+    ("first scan", 0.0, signal.SIGTERM, ("--set", "data.cache=FRESH")),
     ("starting Ray", 0.2, signal.SIGINT, ()),
     ("starting Ray", 1.5, signal.SIGTERM, ()),
     ("starting Ray", 3.0, signal.SIGHUP, ()),
@@ -170,9 +170,12 @@ def test_signal_in_any_run_phase_exits_cleanly(
     short: Path,
     synthetic_cache: Path,
 ) -> None:
-    given = [argument.replace("FRESH", str(tmp_path / "fresh")) for argument in arguments]
+    fresh_cache = tmp_path / "fresh"
+    given = [argument.replace("FRESH", str(fresh_cache)) for argument in arguments]
     with started(tmp_path, short, synthetic_cache, *given) as run:
-        if moment != "start":
+        if moment == "first scan":  # progress lines come by the clock, and are off in tests
+            run.until(lambda: any(files for _, _, files in os.walk(fresh_cache)))
+        elif moment != "start":
             run.until(moment)
         time.sleep(delay)
         run.signal(number)
