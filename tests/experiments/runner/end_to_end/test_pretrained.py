@@ -80,8 +80,9 @@ def test_twin_saves_only_trained_parameters_and_export_is_self_contained(
     ran = run(folder, **WAYS[way])
     shutil.rmtree(folder / "tiny")
     file, facts = ran.folder / "models/ct-01.safetensors", ran.events()[0].facts["model"]
-    backbones = [*ran.folder.rglob("backbone-*")]
-    assert len(backbones) == (way != "full")
+    (backbone,) = ran.folder.rglob("backbone-*")
+    if way == "full":  # only the stage that the head does not read stays frozen
+        assert {name.split(".")[1] for name in load_file(backbone)} == {"layer4"}
     if not facts.get("behind"):
         # A standardised head also shares means, variances and their share; the file has none.
         statistics = 2 * load_file(file)["head.weight"].shape[1] + 1
