@@ -231,8 +231,11 @@ def test_every_task_trains_with_dp_sgd_and_can_be_audited(task: str, tmp_path: P
     shutil.copy(unfreezing.__file__, tmp_path / "in")
     ran = run_locally(write_scenario(tmp_path / "in", base, **TASKS[task]), out=tmp_path / "run")
     assert ran.code == 0, ran.err
-    assert all(event.loss > 0 and event.steps == 2 for event in ran.of(TrainingFinished))
+    assert all(event.loss > 0 for event in ran.of(TrainingFinished))
     assert len(ran.of(PrivacySpent)) == len(ran.of(TrainingFinished)) == 2
-    audit = CliRunner().invoke(app, ["audit", str(ran.folder), "--shadows", "4"])
+    steps = 1 if task == "own functions" else 2  # BodyOnly trains for one epoch of one batch
+    assert {event.steps for event in ran.of(TrainingFinished)} == {steps}
+    assert {twin["steps"] for twin in ran.summary["privacy"]["twins"].values()} == {steps}
+    audit = CliRunner().invoke(app, ["audit", str(ran.folder), "--shadows", "4", "--trust"])
     assert audit.exit_code == 0, audit.stderr
     assert "likelihood ratio" in audit.stdout
