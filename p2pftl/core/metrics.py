@@ -10,9 +10,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from p2pftl.core.plugins.requirements import Component
+
+if TYPE_CHECKING:
+    from p2pftl.core.intervals import Estimate, Interval
 
 HEADLINE_SIZE = 3  # the leading metric and the two that are shown beside it
 STANDARD_ERRORS = 1.96  # critical z value for significance at 5 %
@@ -74,6 +77,10 @@ class Metric:
         if all(lowest - _ROUNDING_ERROR <= value <= highest + _ROUNDING_ERROR for value in values):
             return lowest, highest
         return -math.inf, math.inf
+
+    def compute_interval(self, estimate: Estimate) -> Interval:
+        """Return an estimate of this metric with its confidence limits, within its valid range."""
+        return estimate.limit_to(self.infer_range([estimate.value])).interval
 
     def improvement(self, before: float, after: float) -> float:
         """Return by how much `after` is better than `before`, in units of the metric."""

@@ -199,6 +199,5 @@ def _list_intervals(scores: Scores, metrics: MetricSet, part: str = "") -> dict[
     intervals: dict[str, object] = dict.fromkeys(metrics.keys)
     for metric in metrics:
         if estimate := scores.get((metric.key, part)):
-            limits = metric.infer_range([estimate.value])
-            intervals[metric.key] = estimate.limit_to(limits).interval
+            intervals[metric.key] = metric.compute_interval(estimate)
     return intervals

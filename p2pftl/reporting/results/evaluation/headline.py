@@ -289,19 +289,15 @@ def _build_headline(
     is_own: bool,
 ) -> Headline:
     gains = {
-        name: Gain(_get_interval(other, metric), (score - other).interval)
+        name: Gain(metric.compute_interval(other), (score - other).interval)
         if score and other
         else None
         for name, other in baselines.items()
     }
-    interval = _get_interval(score, metric) if score else None
+    interval = metric.compute_interval(score) if score else None
     if metric.test == "left_out":
         return Headline(metric, "left_out", interval, gains)
     return Headline(metric, "own" if is_own or metric.test else "all", interval, gains)
-
-
-def _get_interval(estimate: Estimate, metric: Metric) -> Interval:
-    return estimate.limit_to(metric.infer_range([estimate.value])).interval
 
 
 def _list_tested_sites(run: EvaluatedRun) -> list[str]:
@@ -368,7 +364,7 @@ def _estimate_parts(run: EvaluatedRun, metric: Metric) -> dict[str, Interval | N
     """Estimate the score of each structure, or return {} without scores for each case."""
     by_case = _collect_case_scores(run, metric)
     estimates = {part: by_case.estimate(part) for part in by_case.parts} if by_case else {}
-    return {part: _get_interval(one, metric) if one else None for part, one in estimates.items()}
+    return {part: metric.compute_interval(one) if one else None for part, one in estimates.items()}
 
 
 def _collect_case_scores(run: EvaluatedRun, metric: Metric) -> PerCaseScores | None:
