@@ -7,9 +7,10 @@ from collections.abc import Mapping
 import numpy as np
 
 from p2pftl.core.intervals import Estimate
+from p2pftl.core.metrics import Metric
 from p2pftl.gossip_lda.heads import OWN, SHARED
 from p2pftl.reporting.results.evaluation.prediction_set import RunPredictionSet
-from p2pftl.reporting.results.evaluation.predictions import PredictionTable, list_intervals
+from p2pftl.reporting.results.evaluation.predictions import PredictionTable
 
 USED = "used"
 
@@ -17,14 +18,14 @@ USED = "used"
 def summarize_federation_benefit(
     run: RunPredictionSet,
     local: RunPredictionSet | None,
-    metric: str,
+    metric: Metric,
     temperatures: Mapping[str, float],
 ) -> dict[str, object]:
     """Return the `evaluation.benefit` entry of summary.json, or {} if no twin has a site.
 
     Args:
         local: predictions of local training, if there are any
-        metric: key of the task's leading metric. Classifiers use the AUROC instead.
+        metric: the task's leading metric. Classifiers use the AUROC instead.
         temperatures: the softmax temperature of each twin's shared head
     """
     sites = {}
@@ -32,17 +33,17 @@ def summarize_federation_benefit(
         patients = run.test.patients[np.array(run.test.sites) == name]
         used = _estimate_at_site(run, name)
         own = _estimate_at_site(local, name) if local else None
-        estimates = {
-            USED: used,
-            OWN: own,
-            SHARED: _estimate_at_site(run, name, SHARED, temperatures.get(name, 1.0)),
-            "difference": used - own if used and own else None,
+        shared = _estimate_at_site(run, name, SHARED, temperatures.get(name, 1.0))
+        estimates = {USED: used, OWN: own, SHARED: shared}
+        sites[name] = {
+            "cases": len(patients),
+            "patients": len(np.unique(patients)),
+            **{head: one and metric.compute_interval(one) for head, one in estimates.items()},
+            "difference": (used - own).interval if used and own else None,
         }
-        counts = {"cases": len(patients), "patients": len(np.unique(patients))}
-        sites[name] = counts | list_intervals(estimates)
     if not sites:
         return {}
-    return {"metric": "auroc" if run.twins else metric, "sites": sites}
+    return {"metric": "auroc" if run.twins else metric.tested_key, "sites": sites}
 
 
 def _estimate_at_site(

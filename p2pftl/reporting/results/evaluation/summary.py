@@ -90,9 +90,8 @@ def _summarize_evaluation(
             classifier["local_baseline"] = _describe_baseline(local, classes, alone.is_calibrated)
     elif state.plan and (detector := summarize_detector(run, state.plan.classes, alone)):
         summary["detector"] = detector
-    metric = state.metrics.leading.tested_key
     temperatures = {name: merge.temperature for name, merge in state.records.last.items()}
-    if benefit := summarize_federation_benefit(run, alone, metric, temperatures):
+    if benefit := summarize_federation_benefit(run, alone, state.metrics.leading, temperatures):
         summary["benefit"] = benefit
     return summary
 
