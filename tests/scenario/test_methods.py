@@ -271,7 +271,9 @@ def test_every_bundled_scenario_loads_with_gossip_fedavg_local_and_pooled(
         require_hub_model(name)
     # Plain gossip has no sum over all twins that could be masked.
     gossip = "gossip_exact" if "\nsecure_aggregation:" in file.read_text() else "gossip"
-    rows = load_methods(file, (), f"{gossip},fedavg,local,pooled")
+    # Unlike networks have no parameters in common to average.
+    methods = "fedmd,local" if file.stem == "unlike" else f"{gossip},fedavg,local,pooled"
+    rows = load_methods(file, (), methods)
     assert [identify_method(dump_method(row.scenario)) for row in rows] == [r.name for r in rows]
 
 
