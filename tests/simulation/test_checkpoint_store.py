@@ -261,8 +261,10 @@ def test_restored_twin_reaches_identical_model_and_optimizer_state(rounds: int) 
 def test_twin_crash_without_message_loss_leaves_final_models_identical(
     aggregator: str, codec: str, tmp_path: Path
 ) -> None:
-    """In lockstep all fit at the same time: who is back before the others send has lost no message,
-    and they wait for it.
+    """In lockstep, a twin that is back before the others send has lost no message.
+
+    Push-sum is the exception. Its peers cannot refuse an outdated update, so after any outage a
+    twin takes their model before it contributes again.
     """
     chosen = {
         "aggregator": find_policy("aggregator", aggregator)(),
@@ -274,8 +276,12 @@ def test_twin_crash_without_message_loss_leaves_final_models_identical(
         toy(**policies, incidents=[Crash("ct-03", 1.7, 0.3), Crash("ct-06", 1.8, 0.1)]), tmp_path
     )
     assert {event.twin for event in crashed.of(facts.Revived)} == {"ct-03", "ct-06"}
-    assert all((calm.vectors[name] == crashed.vectors[name]).all() for name in calm.vectors)
     assert not crashed.degraded
+    if aggregator == "push_sum":
+        roles = crashed.of(facts.RoleChanged)
+        assert {event.twin for event in roles if event.role == "catches_up"} == {"ct-03", "ct-06"}
+    else:
+        assert all((calm.vectors[name] == crashed.vectors[name]).all() for name in calm.vectors)
 
 
 def test_checkpoint_omits_frozen_backbone_and_still_restores_full_model(tmp_path: Path) -> None:
