@@ -143,6 +143,16 @@ def test_secure_aggregation_lda_logits_match_centralised_lda(tmp_path: Path) -> 
     assert [event.members for event in outcome.of(events.SecureSumCompleted)] == [7] * 7
 
 
+@pytest.mark.parametrize("twins", [24, slow(100)])
+def test_secure_sum_of_many_twins_fits_the_size_limit_of_messages(
+    twins: int, tmp_path: Path
+) -> None:
+    """Each twin adds a signed flag to the sum, so the flags outgrow a small head's statistics."""
+    outcome = simulate(make_sites("secure", Star(twins=twins), rounds=1), tmp_path)
+    assert not outcome.of(events.MessageRefused)
+    assert [event.members for event in outcome.of(events.SecureSumCompleted)] == [twins] * twins
+
+
 @pytest.mark.parametrize(("kind", "honest"), [("private", 1), slow("both", 6)])
 def test_aggregated_dp_statistics_have_expected_noise_variance(
     kind: str, honest: int, totals: dict[str, Any], tmp_path: Path

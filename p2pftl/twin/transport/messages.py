@@ -31,6 +31,8 @@ MESSAGE_MAGIC = b"P2PF"
 MESSAGE_VERSION = 3
 MESSAGE_PREFIX = struct.Struct(">4sBHQ")
 MAX_HEADER_BYTES = 4096
+MAX_BYTES_PER_PEER = 512
+"""Room in a payload for each peer's inventory entry, or its signed flag in a secure sum."""
 ROUND_KINDS = ("update", "upload", "answer")
 """Kinds of message that are sent once in a round; an exchange may add kinds of its own."""
 TREE_SUM_KINDS = ("status", "subtotal", "total")
@@ -240,8 +242,7 @@ def read_message_header(
             count, E420 sender differs from signer
     """
     values = max(expectation.layout.size, expectation.max_values)
-    # The last term leaves room for per-peer data, such as an inventory of records.
-    payload_cap = 8 * values + MAX_HEADER_BYTES + 128 * len(expectation.peers)
+    payload_cap = 8 * values + MAX_HEADER_BYTES + MAX_BYTES_PER_PEER * len(expectation.peers)
     header = _parse_message(head, payload, payload_cap)
     if signer is not None and header.sender != signer:
         # Quote only known names: untrusted header text must not reach logs or terminals.
