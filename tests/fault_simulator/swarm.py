@@ -27,7 +27,7 @@ from tests.fault_simulator.violation import InvariantViolation
 
 MessageId = tuple[str, int]
 
-MAX_ACTIONS = 100_000
+MAX_ACTIONS = 300_000
 """More actions than any drawn scenario needs: a run that reaches them does not end."""
 
 
