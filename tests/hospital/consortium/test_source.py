@@ -163,12 +163,14 @@ def test_folder_name_collision_cannot_disguise_source_model_as_dp_trained(
 
 @pytest.mark.slow
 def test_classifier_head_is_stripped_from_detector_warm_start_weights(finished_sites: Path) -> None:
+    write_pictures(finished_sites / "public", 1, count=60)
     ran = run_locally(
         finished_sites / "first.yaml",
         "--set",
-        f"data.path={finished_sites}/north/ct",
+        f"data.path={finished_sites}/public",
         out=finished_sites / "run",
     )
+    assert ran.code == 0, ran.err
     model = {"backbone": "compact", "weights": str(ran.folder / "models/ct-01.safetensors")}
     data = {"use": "coco_boxes", "classes": ["nodule"], "size": 128}
     task = {"use": "detection", "anchors": [16]}
@@ -265,6 +267,10 @@ def test_lda_experiment_starts_from_backbone_fine_tuned_by_fedavg(tmp_path: Path
             federate(tmp_path, "--out=lung.federation", **common, **changes)
         )
         options = "--site=north/site", "--executor=local", "--accept", fingerprint
+        if "source" in changes:  # the second experiment may read the same data only on request
+            refused = p2pftl(tmp_path, "run", "lung.federation", *options)
+            assert read_error(refused).startswith(codes.INVALID_SITE)
+            reuse_data(tmp_path, fingerprint, "north")
         result = p2pftl(tmp_path, "run", "lung.federation", *options)
         assert result.exit_code == 0, result.output
 
