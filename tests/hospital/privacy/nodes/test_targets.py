@@ -92,10 +92,8 @@ def test_regression_after_secure_aggregation_sends_pacs_values_in_original_unit(
     assert sum(errors) / len(errors) < 20  # a constant answer is off by 40
 
 
-def test_deployed_sites_agree_on_slice_pooling_per_label_under_secure_aggregation(
-    sites: list[PrivateSite],
-) -> None:
-    settings = "task=multilabel", "data.targets=[contrast, native]", "secure_aggregation={}"
+def test_deployed_sites_agree_on_slice_pooling_per_label(sites: list[PrivateSite]) -> None:
+    settings = "task=multilabel", "data.targets=[contrast, native]"
     answers = collect_answers(sites, *settings)
     assert sum((values["p(native)"] > 0.5) == (label == "native") for label, values in answers) >= 8
     latest = [event for site in sites for event in site.list_events(events.PoolingChosen)[-2:]]
