@@ -12,8 +12,9 @@ from collections.abc import Sequence
 import pytest
 
 from p2pftl.core import events
-from p2pftl.core.params import weighted_sum
 from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.gossip_lda.contributor_flags import SLOT_LENGTH
+from p2pftl.gossip_lda.record import DenseRecord, add_records
 from p2pftl.hospital.node.view import read_view
 from tests.support.hospital.federations import join_and_seal
 from tests.support.hospital.privacy_sites import (
@@ -92,8 +93,9 @@ def test_node_kills_in_secure_aggregation_cause_no_double_or_unaccounted_release
     released = check_releases(sites)
     assert len(released.totals) >= KILLS // 2
     totals = [released.totals[roster] for roster in sorted(released.totals, key=lambda r: r.key)]
-    total = weighted_sum(totals, [1.0] * len(totals))
-    assert get_shared_heads(sites) == {hashlib.sha256(total.tobytes()).hexdigest()[:16]}
+    batches = [DenseRecord(total[: -SLOT_LENGTH * len(sites)], classes=2) for total in totals]
+    summed = add_records(batches, [1.0] * len(batches))
+    assert get_shared_heads(sites) == {hashlib.sha256(summed.digest).hexdigest()[:16]}
     for site in sites:  # and no kill has cost a patient's budget in vain
         assert released.count_images(site.twin).total() == site.count_booked()
     assert {one.roster for one in released.values} == released.totals.keys()
