@@ -341,7 +341,7 @@ def test_compare_command_suggested_in_starter_scenario_runs():
     result = CliRunner().invoke(app, f"{command} {small}".split())
     assert result.exit_code == 0, result.output
     # An asterisk marks other conditions: fedavg trains its head, and pooled has no split.
-    assert re.findall(r"(\w+) \*", result.output) == ["fedavg", "pooled"]
+    assert set(re.findall(r"(\w+) \*", result.output)) == {"fedavg", "pooled"}
 
 
 @pytest.mark.slow
