@@ -167,7 +167,7 @@ def test_site_opting_out_during_secure_aggregation_wastes_no_privacy_budget(
     west.start(federation)
     check_one_sum(four_sites, payers=others)
     assert [*read_public_card(others[0])["privacy"]["members"].values()] == [*NAMES[:3]]
-    others[0].wait_for_status("complete, with north, south, east")
+    assert "complete, with north, south, east" in others[0].run("site", "status")
 
 
 def test_runs_end_without_declined_member_and_complete_the_sum_after_its_return(
