@@ -34,6 +34,8 @@ _EXCHANGE_KEYS = (
     "training.drift_correction",
     "knowledge.min_patients",
     "knowledge.min_images_per_class",
+    "knowledge.images",
+    "knowledge.public",
 )
 _OPTIMIZER_KEYS = tuple(
     f"training.{key}"
