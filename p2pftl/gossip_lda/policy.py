@@ -14,6 +14,7 @@ from p2pftl.core.params import MEMBER_COUNT, ParameterLayout, TensorKind, Vector
 from p2pftl.core.plugins.requirements import Conflict, Requires
 from p2pftl.gossip_lda.averaged import MEAN_RECORD, AveragedLdaLearner
 from p2pftl.gossip_lda.checks import SuspectRule
+from p2pftl.gossip_lda.contributor_flags import SLOT_LENGTH
 from p2pftl.gossip_lda.estimator import Estimator
 from p2pftl.gossip_lda.exchange import RecordExchange
 from p2pftl.gossip_lda.factor_encoding import choose_entry_type
@@ -320,6 +321,7 @@ class Records(ExchangePolicy):
 
     filters_updates: ClassVar[bool] = False
     has_secure_sum: ClassVar[bool] = True
+    secure_values_per_twin: ClassVar[int] = SLOT_LENGTH
     needs_both_directions: ClassVar[bool] = True
     releases_once: ClassVar[bool] = True
     under_attack: ClassVar[str] = (

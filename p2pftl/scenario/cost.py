@@ -120,7 +120,9 @@ def _predict_exchange_cost(
     if federation.settings.secure_aggregation:
         is_once = exchange.releases_once
         cost = _predict_secure_sum(graph, exchanges, is_once=is_once)
-        size = size + payload
+        extra_bytes = np.float32().nbytes * exchange.secure_values_per_twin * len(graph)
+        payload += extra_bytes
+        size += extra_bytes + payload  # masked values have 64 bits
     messages = cost.full_messages + cost.small_messages
     seconds = rounds * _predict_longest_training(federation, layout)
     seconds += _predict_exchange_time(federation, cost, header_size + payload, header_size)

@@ -47,6 +47,7 @@ class ExchangePolicy(Component, ABC):
         filters_updates: whether the setting `update_filter` applies to this protocol
         is_exact_mean: True if each round ends with the mean of all twins that are present
         has_secure_sum: True if `build` returns a secure sum when the twin's settings ask for one
+        secure_values_per_twin: number of values by which each twin lengthens that secure sum
         needs_both_directions: True if a twin replies to those that send to it. A topology with
             one-way edges is then refused. Sending against an edge is an error in any case.
         releases_once: True if the protocol sends each patient's statistics once, and no model
@@ -74,6 +75,7 @@ class ExchangePolicy(Component, ABC):
     filters_updates: ClassVar[bool] = True
     is_exact_mean: ClassVar[bool] = False
     has_secure_sum: ClassVar[bool] = False
+    secure_values_per_twin: ClassVar[int] = 0
     needs_both_directions: ClassVar[bool] = False
     releases_once: ClassVar[bool] = False
     under_attack: ClassVar[str] = ""

@@ -114,6 +114,22 @@ def test_secure_aggregation_run_counts_sums_and_matches_predicted_traffic(
 
 
 @pytest.mark.slow
+def test_predicted_size_of_secure_sum_includes_signed_flag_of_each_twin(tmp_path: Path) -> None:
+    file = write_scenario(
+        tmp_path,
+        SECURE,
+        method="gossip_lda",
+        topology={"use": "exponential", "twins": 24},
+        data=SECURE["data"] | {"patients": 192},
+    )
+    ran = run_locally(file, out=tmp_path / "run")
+    predicted = ran.of(RunPlanned)[0].facts["predicted"]
+    sizes = [event.bytes for event in ran.of(MessageSent)]
+    assert predicted["message_bytes"] == pytest.approx(max(sizes), rel=0.01)
+    assert predicted["bytes"] == pytest.approx(sum(sizes), rel=0.03)
+
+
+@pytest.mark.slow
 def test_secure_aggregation_gives_same_digest_on_ray_and_locally(tmp_path: Path) -> None:
     crash = [{"kind": "crash", "twin": "ct-02", "at": 0.7, "revive_after": 0.3}]
     topology = {"use": "complete", "twins": 5}
