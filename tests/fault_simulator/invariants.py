@@ -205,8 +205,8 @@ def _find_stalled_sweeps(outcome: Outcome, scenario: FaultScenario) -> Iterator[
         return  # four passes over the tree, repeated, can take that long on such links
     limit = DEADLINES_PER_TWIN * len(toy.names) * deadline
     delays = (event.staleness for event in outcome.of(events.MessageReceived))
-    if toy.settings.secure_aggregation and max(delays, default=0.0) > limit:
-        return  # the deadline is so short that the heartbeats alone congest the link
+    if toy.settings.secure_aggregation and 4 * max(delays, default=0.0) > limit:
+        return  # heartbeats congest the link so much that four passes over the tree do not fit
     trained_at: dict[str, float] = {}
     for event in outcome.events:
         if isinstance(
