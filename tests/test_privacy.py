@@ -164,7 +164,7 @@ def killed(
     file = scenario(folder, studies, table, rounds=60)
     with Watched(file, "-vv", out=folder / "out", temporary=temporary) as run:
         run.until("round 2/60")
-        next(one for one in run.seen if _is_actor(one.pid)).kill()
+        next(one for one in run.find_descendants() if _is_actor(one.pid)).kill()
         run.until("as incarnation 3|process died[^$]*as incarnation 2")
         meanwhile = everything(temporary) | everything(folder / "out" / "state")
         code = run.ended()

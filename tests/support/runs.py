@@ -218,6 +218,10 @@ class Watched:
     def said(self) -> str:
         return self.text.decode(errors="replace")
 
+    def find_descendants(self) -> list[psutil.Process]:
+        """Return the run's current descendants. `seen` can lack the most recent ones."""
+        return processes.find_descendants(self.process.pid)
+
     def living(self) -> list[str]:
         """Processes of the run that still are, a moment after its end."""
         end = time.monotonic() + EXIT_SECONDS

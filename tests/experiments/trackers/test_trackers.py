@@ -184,7 +184,7 @@ def test_sigterm_to_run_and_wandb_service_prints_no_traceback(
         scenario_folder / "study.yaml", *words, out=scenario_folder / "run", temporary=short
     ) as run:
         run.until(r"round \d+/500")
-        (service,) = (one for one in [*run.seen] if one.is_running() and one.name() == "wandb-core")
+        (service,) = (one for one in run.find_descendants() if one.name() == "wandb-core")
         service.terminate()
         run.signal(signal.SIGTERM)
         assert run.ended() == 143
