@@ -92,6 +92,7 @@ class RayCluster:
         self.fork_server: ForkServer | None = None
         self._head: subprocess.Popen[bytes] | None = None
         self._vital_processes: list[psutil.Process] = []
+        self._private_machines: list[Machine] = []
         self._stopping = False
         self._ray_log_level = logging.getLogger("ray").level
 
@@ -182,7 +183,9 @@ class RayCluster:
     def machines(self) -> list[Machine]:
         """Return the machines that are up."""
         self.check_alive()
-        return [_parse_machine(node) for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
+        # A private cluster never changes. A query would block for a minute, and then end this
+        # process, if the GCS server died just after the check.
+        return self._private_machines or _query_machines()
 
     def stop(self) -> None:
         """Disconnect from Ray, and shut down and delete the cluster if it is private.
@@ -241,6 +244,7 @@ class RayCluster:
                     # Given an address instead of ADDRESS_FILE, Ray would not use the token.
                     self._attach(runtime_env=runtime_env)
                 if len(self._vital_processes) == len(head.VITAL_PROCESSES):
+                    self._private_machines = _query_machines()
                     return
                 raise ChildProcessError("its raylet or GCS server died")
             except Exception as error:
@@ -314,6 +318,11 @@ def _check_loopback() -> None:
             " network",
             fix=f"set {name}={value} before importing ray, or use the local executor",
         )
+
+
+def _query_machines() -> list[Machine]:
+    """Ask the GCS server for the machines that are up."""
+    return [_parse_machine(node) for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
 
 
 def _parse_machine(node: dict[str, Any]) -> Machine:

@@ -141,6 +141,22 @@ def test_dead_ray_gives_e624_and_the_resumed_run_equals_an_undisturbed_one(
     assert resumed.summary["local_baseline"] == undisturbed.summary["local_baseline"]
 
 
+def test_gcs_server_that_stops_answering_before_it_dies_gives_e624(
+    scenario: Path, tmp_path: Path, short: Path
+) -> None:
+    # A dying server still passes the check that Ray is alive. Suspending it prolongs that moment.
+    with Watched(scenario, *OPTIONS, out=tmp_path / "out", temporary=short) as run:
+        run.until("dashboard")
+        server = find_ray_process(short, "gcs_server")
+        run.until(f"round {ROUNDS - 5}/")
+        server.suspend()
+        log = run.out / "p2pftl.log"
+        run.until(lambda: "round 1/" in log.read_text().partition("local-only baseline, seed")[2])
+        server.kill()
+        assert run.ended() == 1, run.said
+        assert "--resume" in check_own_error(run.said)
+
+
 @pytest.mark.parametrize("victim", ["raylet", "gcs_server"])
 def test_dead_ray_before_the_first_round_gives_e624_and_leaves_no_folder(
     victim: str, scenario: Path, tmp_path: Path, short: Path
