@@ -199,8 +199,10 @@ def describe_cache(scenario: Scenario, layout: ParameterLayout) -> str:
     if any(isinstance(one, SiteSource | MedMnist) for one in sources):
         kept.append("decoded images")
     trained = set(scenario.transfer.plan(0, layout).phase.trained)
-    trains_only_head = trained <= {*layout.names_in_groups(layout.depth - 1)}
-    reuses_features = trains_only_head and "feature_cache.memory" not in scenario.task.unsupported
+    head = {*layout.names_in_groups(layout.depth - 1)}
+    # A network of one layer, such as a linear model, has no backbone to compute features.
+    freezes_backbone = layout.depth > 1 and trained <= head
+    reuses_features = freezes_backbone and "feature_cache.memory" not in scenario.task.unsupported
     if reuses_features and find_feature_folder(scenario.model, scenario.feature_cache):
         kept.append("features")
     place = f"are kept in {get_cache_folder()} (patient data; see p2pftl cache)"

@@ -218,6 +218,27 @@ def test_transfer_policy_freezes_layers_and_their_statistics_in_an_own_loop() ->
     assert not torch.cat(RECORDS).any()
 
 
+@pytest.mark.parametrize("has_backbone", [False, True])
+def test_run_names_the_feature_cache_only_if_frozen_layers_fill_it(
+    has_backbone: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path / "cache"))
+    backbone = [nn.Linear(4, 4), nn.Tanh()] if has_backbone else []
+    network = nn.Sequential(*backbone, nn.Linear(4, 2))
+    data = {
+        name: TensorDataset(make_rows(size, size).tensors[0], torch.arange(size) % 2)
+        for name, size in SIZES.items()
+    }
+    p2pftl.run(
+        model=network, data=data, transfer="head", rounds=1, seed=1, executor="local", report=False
+    )
+    assert any(tmp_path.glob("cache/features/*/*")) == has_backbone
+    assert ("p2pftl cache" in " ".join(capsys.readouterr().out.split())) == has_backbone
+
+
 def test_sites_with_own_test_sets_are_scored_within_sites() -> None:
     def count_items(network: nn.Module, loader: Any) -> dict[str, int]:
         return {"items": len(loader.dataset)}
