@@ -25,7 +25,8 @@ from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.scanner.synthetic.sources import phantom_cache, thorax
 from p2pftl.simulation.ray.environment import import_ray_for_loopback
 
-sys.modules["triton"] = None  # type: ignore[assignment]  # torch.func imports torch's compiler, and that triton, which prints pages at exit
+# torch.func imports torch's compiler, which imports triton, which prints pages of text at exit.
+sys.modules["triton"] = None  # type: ignore[assignment]
 
 # On a busy machine, Ray's processes can need more than the default minute to start.
 os.environ.setdefault("RAY_DASHBOARD_STARTUP_TIMEOUT_S", "600")

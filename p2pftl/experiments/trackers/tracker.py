@@ -22,8 +22,8 @@ WRITE_SECONDS = 5.0  # how long points are buffered within a round
 # Trackers receive only the numeric settings under these scenario keys, plus the strings in
 # NAME_KEYS. Any other string, and anything else in `data`, may be a path or identify a patient.
 TRACKED_KEYS = re.compile(
-    r"(rounds|seed|topology|model|task|training|fine_tune|compute|transfer|knowledge|aggregator|codec"
-    r"|algorithm"
+    r"(rounds|seed|topology|model|task|training|fine_tune|compute|transfer|knowledge"
+    r"|aggregator|codec|algorithm"
     r"|partners|pace|mixing|cloud|links|stop|data\.(use|split|test|validation|size))(\.|$)"
 )
 NAME_KEYS = ("use", "backbone", "optimizer", "loss", "precision", "metric")
