@@ -100,6 +100,7 @@ class RunProcessPool:
                     time.sleep(POLL_SECONDS)
         finally:
             interrupts.run_cleanup(self.stop)
+        interrupts.reset()  # a cleanup ignores signals, but more runs may follow
 
     def stop(self) -> None:
         """Interrupt all worker processes, and wait until they exit.

@@ -108,6 +108,25 @@ def test_process_pool_interrupt_terminates_workers_and_releases_lock(
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+@pytest.mark.parametrize("between_calls", [False, True])
+def test_process_pool_stops_at_a_signal_that_closely_follows_an_earlier_call(
+    bad: list[RunSpec], tmp_path: Path, between_calls: bool
+) -> None:
+    """A comparison first executes its source tasks, even if there are none."""
+    with (tmp_path / "lock").open("w") as lock, InterruptHandler() as interrupts:
+        pool = RunProcessPool("local", 2, lock.fileno())
+
+        def interrupt_once(*_: object) -> None:
+            if not interrupts.stop_requested:
+                signal.raise_signal(signal.SIGINT)
+
+        pool.execute_runs([], interrupts, interrupt_once)
+        if between_calls:
+            interrupt_once()
+        with pytest.raises(KeyboardInterrupt):
+            pool.execute_runs(bad, interrupts, interrupt_once)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "cards"),
