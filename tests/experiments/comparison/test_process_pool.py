@@ -31,6 +31,7 @@ from tests.support.experiments.comparison_scenario import TINY
 from tests.support.experiments.two_stage import base
 from tests.support.nvidia_smi import pretend_gpus
 from tests.support.runs import write_scenario
+from tests.support.waiting import wait_for
 
 QUICK = """
 name: quick
@@ -148,8 +149,10 @@ def test_comparison_spreads_as_many_runs_as_fit_over_the_gpus(
         pool: RunProcessPool, specs: list[RunSpec], interrupts: InterruptHandler, _: object
     ) -> None:
         def note_cards(*_: object) -> None:
-            environments = [psutil.Process(run.process.pid).environ() for run in pool.running]
-            found.extend(one.get("CUDA_VISIBLE_DEVICES") for one in environments)
+            for run in pool.running:
+                worker = psutil.Process(run.process.pid)
+                wait_for(worker.environ)  # Linux shows no variables until `exec` has finished
+                found.append(worker.environ().get("CUDA_VISIBLE_DEVICES"))
             raise KeyboardInterrupt
 
         execute_runs(pool, specs, interrupts, note_cards)
