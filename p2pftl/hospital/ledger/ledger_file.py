@@ -124,8 +124,8 @@ class Transaction:
 
     def write_decisions(self, kind: DecisionKind, values: Mapping[str, str]) -> None:
         """Add or replace decisions of one kind."""
-        sql = """INSERT INTO decisions VALUES (?1, ?2, ?3)
-            ON CONFLICT DO UPDATE SET value = ?3 WHERE value != ?3"""
+        sql = """INSERT INTO decisions VALUES (?, ?, ?)
+            ON CONFLICT DO UPDATE SET value = excluded.value WHERE value != excluded.value"""
         self.write(sql, [(kind, *item) for item in values.items()])
 
     def serialize(self) -> bytes:

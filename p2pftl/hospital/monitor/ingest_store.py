@@ -267,8 +267,8 @@ class IngestStore:
         query = """SELECT study FROM exams LEFT JOIN strips USING (name, study)
             WHERE study IN (SELECT study FROM studies) GROUP BY study
             HAVING max(coalesce(strips.arrived, exams.arrived)) < ? AND NOT max(changed)
-            AND min(coalesce(stage, ?2)) = ?2"""
-        studies = [study for (study,) in self._execute(query, oldest, SERIES_DONE)]
+            AND min(coalesce(stage, ?)) = ?"""
+        studies = [study for (study,) in self._execute(query, oldest, SERIES_DONE, SERIES_DONE)]
         if not studies:
             return
         listed = json.dumps(studies)
@@ -286,11 +286,11 @@ class IngestStore:
 
         Their doses are in the device log. The newest exam stays, as the state may show its dose.
         """
-        closed = """exams WHERE name = ?1
+        closed = """exams WHERE name = ?
             AND EXISTS (SELECT 1 FROM seen WHERE key = 'closed ' || exams.study)"""
         older = f"t IS NULL OR t < (SELECT max(t) FROM {closed})"
         query = f"DELETE FROM {closed} AND ({older}) RETURNING study, body"
-        rows = self._execute(query, name).fetchall()
+        rows = self._execute(query, name, name).fetchall()
         if loads := [load for _, body in rows for load in json.loads(body).get("loads", ())]:
             query = "INSERT INTO exams VALUES (?, ?, 0, 0, NULL, ?)"
             self._execute(query, name, f"merged {rows[0][0]}", json.dumps({"loads": loads}))

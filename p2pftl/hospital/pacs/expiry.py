@@ -22,8 +22,8 @@ from p2pftl.hospital.pacs.store import MEMORY_S, StudyStore
 
 _OWN_FILE = re.compile(r"2\.25\.\d+(-[0-9a-f]{16})?\.dcm")
 _DUE = """
-SELECT key FROM series WHERE state NOT IN ('open', 'expired') AND arrived < ?1
-AND key NOT IN (SELECT series FROM uses WHERE ended IS NULL OR ended >= ?1)"""
+SELECT key FROM series WHERE state NOT IN ('open', 'expired') AND arrived < ?
+AND key NOT IN (SELECT series FROM uses WHERE ended IS NULL OR ended >= ?)"""
 # Only series with a label or mask are ever decoded.
 _DECODED = """
 SELECT series FROM uses UNION SELECT series FROM masks
@@ -66,7 +66,8 @@ def expire_unused_images(store: StudyStore, used: Set[str], now: float, keep_s: 
     """
     with store.transaction():
         _record_uses(store, used, now)
-        due = _select_keys(store, _DUE, now - keep_s)
+        oldest = now - keep_s
+        due = _select_keys(store, _DUE, oldest, oldest)
         due -= {entry.keys.series for entry in Inbox(store.incoming).list_entries()}
         unanswered = _select_keys(store, f"SELECT key FROM cohort WHERE {UNANSWERED}")
         due -= {key for key in due & unanswered if (store.originals / key).is_dir()}

@@ -372,10 +372,13 @@ class StudyStore:
         """Return this site's pseudonym for an AccessionNumber. Leading zeros are significant."""
         return self._sign("accession", number)[:16].hex()
 
-    def query(self, sql: str, *values: object) -> list[sqlite3.Row]:
-        """Run one SQL statement and return its rows. Outside a transaction, it autocommits."""
+    def query(self, sql: str, /, *values: object, **named: object) -> list[sqlite3.Row]:
+        """Run one SQL statement and return its rows. Outside a transaction, it autocommits.
+
+        The statement has either placeholders `?` for `values`, or placeholders `:name` for `named`.
+        """
         with self._translate_errors():
-            return self._db.execute(sql, values).fetchall()
+            return self._db.execute(sql, named or values).fetchall()
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
@@ -395,7 +398,8 @@ class StudyStore:
     def count_outcome(self, outcome: str, objects: int = 1) -> None:
         """Add to the count of refused, discarded or duplicate objects on the status page."""
         self.query(
-            "INSERT INTO outcomes VALUES (?1, ?2) ON CONFLICT DO UPDATE SET objects = objects + ?2",
+            "INSERT INTO outcomes VALUES (?, ?)"
+            " ON CONFLICT DO UPDATE SET objects = objects + excluded.objects",
             outcome,
             objects,
         )
@@ -432,12 +436,15 @@ class StudyStore:
         is stored under another issuer.
         """
         sql = """
-            SELECT 1 FROM withdrawn WHERE patient IN (?1, ?2)
-            UNION SELECT 1 FROM erased WHERE key IN (?3, ?4)
-            UNION SELECT 1 FROM withdrawn WHERE patient BETWEEN ?1 AND ?1 || '.' AND NOT EXISTS (
-                SELECT 1 FROM series WHERE (key = ?3 OR study = ?4) AND patient GLOB ?1 || '-*'
+            SELECT 1 FROM withdrawn WHERE patient IN (:patient, :bare)
+            UNION SELECT 1 FROM erased WHERE key IN (:series, :study)
+            UNION SELECT 1 FROM withdrawn WHERE patient BETWEEN :patient AND :patient || '.'
+            AND NOT EXISTS (
+                SELECT 1 FROM series
+                WHERE (key = :series OR study = :study) AND patient GLOB :patient || '-*'
             )"""
-        return bool(self.query(sql, patient, remove_issuer_suffix(patient), series, study))
+        bare = remove_issuer_suffix(patient)
+        return bool(self.query(sql, patient=patient, bare=bare, series=series, study=study))
 
     def get_scanner_status(self, twin: str) -> ScannerStatus:
         """Return the last status of a twin's scanner."""

@@ -53,9 +53,9 @@ def find_study_keys(store: StudyStore, name: str) -> list[str]:
     """
     keys = uid, accession = store.pseudonymize_uid(name), store.pseudonymize_accession(name)
     numbered = store.query("SELECT study FROM accessions WHERE accession = ?", accession)
-    sql = "SELECT 1 FROM series WHERE study = ?1 UNION SELECT 1 FROM pulls WHERE study = ?1"
+    sql = "SELECT 1 FROM series WHERE study = :key UNION SELECT 1 FROM pulls WHERE study = :key"
     studies = (uid, *(row[0] for row in numbered))
-    if found := [key for key in studies if store.query(sql, key) or _count_waiting(store, key)]:
+    if found := [key for key in studies if store.query(sql, key=key) or _count_waiting(store, key)]:
         return found
     if store.query("SELECT 1 FROM erased WHERE key IN (?, ?)", *keys):
         problem = "the study was deleted because its patient is withdrawn"

@@ -487,8 +487,8 @@ class TwinLedger(ReleaseLedger):
     def write_dp_sgd_steps(self, steps: int) -> None:
         """Store the DP-SGD step count. Call this before sending the trained model."""
         with open_transaction(self._site) as ledger:
-            sql = "UPDATE releases SET steps = ?1 WHERE name = ?2 AND steps < ?1"
-            ledger.write(sql, [(steps, self._name)])
+            sql = "UPDATE releases SET steps = ? WHERE name = ? AND steps < ?"
+            ledger.write(sql, [(steps, self._name, steps)])
             ledger.commit()
 
     def refund_unspent_epsilon(self, epsilon: float) -> None:
@@ -496,8 +496,8 @@ class TwinLedger(ReleaseLedger):
         if not self._release.delta:  # no patient-level guarantee, so the charge stays infinite
             return
         with open_transaction(self._site) as ledger:
-            sql = "UPDATE releases SET epsilon = ?1 WHERE name = ?2 AND epsilon > ?1"
-            ledger.write(sql, [(epsilon, self._name)])
+            sql = "UPDATE releases SET epsilon = ? WHERE name = ? AND epsilon > ?"
+            ledger.write(sql, [(epsilon, self._name, epsilon)])
             ledger.commit()
 
     # ------------------------------------------------------------------ statements
@@ -545,8 +545,9 @@ class TwinLedger(ReleaseLedger):
     def _charge(self, ledger: Transaction, patients: Iterable[int], mechanism: str = "") -> None:
         release = self._release
         sql = """INSERT INTO releases (name, epsilon, delta, is_gaussian, mechanism)
-            VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT DO UPDATE
-            SET epsilon = max(epsilon, ?2), delta = max(delta, ?3), mechanism = ?5"""
+            VALUES (?, ?, ?, ?, ?) ON CONFLICT DO UPDATE
+            SET epsilon = max(epsilon, excluded.epsilon), delta = max(delta, excluded.delta),
+            mechanism = excluded.mechanism"""
         ledger.write(sql, [(self._name, *release.cost, mechanism)])
         _add_charges(ledger, self._name, patients)
 
@@ -555,7 +556,7 @@ class TwinLedger(ReleaseLedger):
         return rows[0] if rows else ("", 0)
 
     def _store_state(self, ledger: Transaction, state: bytes) -> None:
-        sql = "INSERT INTO states VALUES (?1, ?2, 0) ON CONFLICT DO UPDATE SET state = ?2"
+        sql = "INSERT INTO states VALUES (?, ?, 0) ON CONFLICT DO UPDATE SET state = excluded.state"
         ledger.write(sql, [(self._own_name, state)])
 
     def _mark_as_released(self, ledger: Transaction) -> None:

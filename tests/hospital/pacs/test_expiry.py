@@ -258,7 +258,7 @@ def test_expiry_deletes_only_own_copies_despite_links_and_forged_index(
     theirs += [shutil.copy(theirs[0], folder / "my-scan.dcm") for folder in (mixed, store.masks)]
     for key in (str(archive), "../../../../archive", "..", "*", str(theirs[0].with_suffix(""))):
         store.query("INSERT INTO series VALUES (?, '', '', ?, 1, 0, 0, 'complete')", key, TWIN)
-        store.query("INSERT INTO masks VALUES (?1, ?1, '', 0, '')", key)
+        store.query("INSERT INTO masks VALUES (?, ?, '', 0, '')", key, key)
     before = [file.read_bytes() for file in theirs]
     hospital.count_after(11)
     assert [file.read_bytes() for file in theirs] == before

@@ -245,8 +245,9 @@ class StudyWriter:
             store.query("INSERT INTO instances VALUES (?, ?, ?, ?)", *facts)
         store.query(
             "INSERT INTO series (key, study, patient, twin, images, acquired, arrived, state)"
-            " VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, 'open') ON CONFLICT DO UPDATE SET"
-            " images = images + ?5, acquired = min(acquired, ?6), arrived = ?7, state = 'open'",
+            " VALUES (?, ?, ?, ?, ?, ?, ?, 'open') ON CONFLICT DO UPDATE SET"
+            " images = images + excluded.images, acquired = min(acquired, excluded.acquired),"
+            " arrived = excluded.arrived, state = 'open'",
             *(keys.series, keys.study, keys.patient, twin, not known, item.acquired, entry.arrived),
         )
         store.query("REPLACE INTO transfers VALUES (?, ?, 0)", keys.series, entry.association)
@@ -266,8 +267,8 @@ class StudyWriter:
         """Add an image to its experiment's cohort, and return whether it is new to that cohort."""
         keys = item.entry.keys
         self.store.query(
-            "INSERT INTO selections VALUES (?1, 0, ?2, '', ?3)"
-            " ON CONFLICT DO UPDATE SET is_pushed = 1 WHERE ?2 AND NOT is_pushed",
+            "INSERT INTO selections VALUES (?, 0, ?, '', ?)"
+            " ON CONFLICT DO UPDATE SET is_pushed = 1 WHERE excluded.is_pushed AND NOT is_pushed",
             *(keys.series, item.is_pushed, item.experiment),
         )
         sql = "INSERT OR IGNORE INTO matches VALUES (?, ?, ?, ?) RETURNING 1"

@@ -58,8 +58,8 @@ def save_intake_rules(store: StudyStore, source: DicomSource) -> None:
     The experiment is the one that `store` was opened for.
     """
     store.query(
-        "INSERT INTO experiments (key, rules) VALUES (this_experiment(), ?1)"
-        " ON CONFLICT DO UPDATE SET rules = ?1 WHERE rules IS NOT ?1",
+        "INSERT INTO experiments (key, rules) VALUES (this_experiment(), ?)"
+        " ON CONFLICT DO UPDATE SET rules = excluded.rules WHERE rules IS NOT excluded.rules",
         _JSON.dump_json(IntakeRules.from_source(source)).decode(),
     )
 

@@ -135,8 +135,10 @@ class IntakeWorker:
             if (size := size + len(item.copy or b"")) >= BATCH_BYTES:
                 break
         # Archived images do not reflect the scanner's current condition, so its twin skips them.
-        sql = "SELECT 1 FROM pulls WHERE series = ?1 UNION SELECT 1 FROM requests WHERE series = ?1"
-        if pushed := [i.entry for i in batch if not self._store.query(sql, i.entry.keys.series)]:
+        sql = """SELECT 1 FROM pulls WHERE series = :key
+            UNION SELECT 1 FROM requests WHERE series = :key"""
+        entries = [item.entry for item in batch]
+        if pushed := [one for one in entries if not self._store.query(sql, key=one.keys.series)]:
             self._twins.ingest_files(
                 [entry for entry in pushed if entry.twin not in ("", NO_SCANNER)]
             )

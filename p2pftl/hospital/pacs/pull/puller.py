@@ -230,13 +230,15 @@ class StudyPuller:
 
         A series that was sent directly must still get its PACS result.
         """
-        keys = [self.store.pseudonymize_uid(uid) for uid in (series.uid, series.study)]
-        self.store.query("REPLACE INTO requests VALUES (?, ?, 0, this_experiment())", *keys)
+        key = self.store.pseudonymize_uid(series.uid)
+        study = self.store.pseudonymize_uid(series.study)
+        self.store.query("REPLACE INTO requests VALUES (?, ?, 0, this_experiment())", key, study)
         self.store.query(
-            "REPLACE INTO pulls SELECT ?1, ?2, ?3, 'fetching'"
-            " WHERE ?1 IN (SELECT series FROM pulls) OR ?1 NOT IN (SELECT key FROM series)",
-            *keys,
-            self.twin,
+            "REPLACE INTO pulls SELECT :key, :study, :twin, 'fetching'"
+            " WHERE :key IN (SELECT series FROM pulls) OR :key NOT IN (SELECT key FROM series)",
+            key=key,
+            study=study,
+            twin=self.twin,
         )
 
     def _fetch(self, archive: Archive, series: FoundSeries) -> bool:

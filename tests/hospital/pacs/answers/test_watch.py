@@ -63,10 +63,10 @@ def send(store: StudyStore, model: str, numbers: Iterable[int]) -> None:
             row = key, f"study{k}", f"patient{k}", TWIN
             store.query("INSERT INTO series VALUES (?, ?, ?, ?, 1, 0, 0, 'complete')", *row)
             add_to_cohort(store, key)
-            sql = "INSERT INTO answers VALUES (?1, ?1, 1, ?2, ?3, 'sent', 0, 0)"
-            store.query(sql, key, model, k)
-            sql = "INSERT INTO predictions VALUES (?1, ?1, 'class', ?2, '', this_experiment())"
-            store.query(sql, key, json.dumps({"label": "ab"[k % 2]}))
+            sql = "INSERT INTO answers VALUES (?, ?, 1, ?, ?, 'sent', 0, 0)"
+            store.query(sql, key, key, model, k)
+            sql = "INSERT INTO predictions VALUES (?, ?, 'class', ?, '', this_experiment())"
+            store.query(sql, key, key, json.dumps({"label": "ab"[k % 2]}))
 
 
 def label(site: LoggedStore, numbers: Iterable[int], *, agrees: bool) -> tuple[str, bool]:
