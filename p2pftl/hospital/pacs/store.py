@@ -338,7 +338,7 @@ class StudyStore:
                 make_private_folder(folder)
             self._db = sqlite3.connect(
                 self.folder / "index.sqlite",
-                LOCK_TIMEOUT_S,
+                timeout=LOCK_TIMEOUT_S,
                 isolation_level=None,
                 check_same_thread=False,
             )
