@@ -13,6 +13,7 @@ import os
 import secrets
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict
@@ -196,18 +197,25 @@ class IngestStore:
 
     def __init__(self, folder: Path) -> None:
         self._where = folder.name
-        self._db = self._open(folder)
-        self.salt = HashSalt(bytes(self._select_value("SELECT value FROM meta WHERE name = 'key'")))
         self.device_records: dict[str, DeviceRecord] = {}
+        self._changed: set[str] = set()
+        with ExitStack() as on_error:
+            self._db = self._open(folder, on_error)
+            key = self._select_value("SELECT value FROM meta WHERE name = 'key'")
+            self.salt = HashSalt(bytes(key))
+            self._read_device_records()
+            on_error.pop_all()
+
+    def _read_device_records(self) -> None:
         for (body,) in self._execute("SELECT body FROM devices ORDER BY name"):
             device = DeviceRecord(**json.loads(body))
             if device.last_configuration:  # JSON made a list of it
                 t, content = device.last_configuration
                 device.last_configuration = t, content
             self.device_records[device.name] = device
-        self._changed: set[str] = set()
 
-    def _open(self, folder: Path) -> sqlite3.Connection:
+    def _open(self, folder: Path, on_error: ExitStack) -> sqlite3.Connection:
+        """Open and lock the store's file, and register the connection in `on_error`."""
         path = folder / STORE_FILE
         where = self._where
         move = "choose another --out"
@@ -216,6 +224,7 @@ class IngestStore:
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             os.close(os.open(path, os.O_CREAT | os.O_RDWR, 0o600))
             db = sqlite3.connect(path, timeout=0.5, isolation_level=None, check_same_thread=False)
+            on_error.callback(db.close)
             db.execute("PRAGMA locking_mode = EXCLUSIVE")
             db.execute("PRAGMA journal_mode = WAL")
             db.execute("PRAGMA synchronous = FULL")  # a node deletes a file once it is ingested
@@ -245,7 +254,6 @@ class IngestStore:
         has_studies = len(db.execute("PRAGMA table_info(seen)").fetchall()) > 1
         if stored_format and bytes(stored_format[0]) == STORE_FORMAT and has_studies:
             return db
-        db.close()
         problem = f"{STORE_FILE} was written by another version of p2pftl"
         raise CheckpointError(codes.INCOMPATIBLE_VERSION, problem, where=where, fix=restart)
 

@@ -25,7 +25,7 @@ import json
 import sqlite3
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import Literal
@@ -330,7 +330,7 @@ class StudyStore:
         self.models = self.folder / "models" / experiment
         self.transfers = self.folder / "transfers"
         self._key = hmac.digest(secret, b"pseudonyms", "sha256")
-        with self._translate_errors():
+        with self._translate_errors(), ExitStack() as on_error:
             for folder in (
                 self.folder, self.identified, self.incoming, self.originals, self.outgoing,
                 self.studies, self.masks, self.models.parent, self.models, self.transfers,
@@ -342,18 +342,19 @@ class StudyStore:
                 isolation_level=None,
                 check_same_thread=False,
             )
+            on_error.callback(self.close)
             self._db.row_factory = sqlite3.Row
             self._db.create_function("this_experiment", 0, lambda: experiment, deterministic=True)
             # Without secure_delete, the rows of a withdrawn patient would stay in free pages.
             self._db.execute("PRAGMA secure_delete = ON")
             tables = {name for (name,) in self.query("SELECT name FROM sqlite_master")}
             if tables and "uses" not in tables:  # all its studies would count as unused
-                self.close()
                 problem = "the index of the received studies is from p2pftl 0.4.0 or earlier"
                 fix = "keep the index, and open the site once with version 0.5.0 to convert it"
                 where = str(self.folder)
                 raise CheckpointError(codes.INCOMPATIBLE_VERSION, problem, where=where, fix=fix)
             self._db.executescript(f"BEGIN; {_SCHEMA} COMMIT;")
+            on_error.pop_all()
 
     def close(self) -> None:
         self._db.close()
