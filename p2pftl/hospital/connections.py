@@ -9,6 +9,9 @@ from collections import Counter
 from contextlib import suppress
 
 MAX_WAITING_CONNECTIONS = 128  # a node's ports together stay well below the usual 1,024 files
+# Connections that the kernel queues until they are accepted, and Linux's default limit for them.
+# `socket.SOMAXCONN` depends on where Python was compiled, and is only 128 in conda-forge's builds.
+LISTEN_BACKLOG = 4096
 
 
 class UnauthenticatedConnections:

@@ -22,7 +22,7 @@ from p2pftl.hospital.network.listener import MAX_CONNECTIONS_PER_SITE
 from p2pftl.hospital.node import view
 from p2pftl.hospital.node.view import serve_metrics
 from tests.support.cases import slow
-from tests.support.floods import count_open, flood
+from tests.support.floods import count_open, flood, flood_from_thread
 from tests.support.hospital.nodes import Sites
 from tests.support.hospital.peer_requests import ask, make_head
 from tests.support.waiting import NEVER, PATIENCE, wait_for
@@ -61,7 +61,8 @@ def _disable_time_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def wait(holds: Callable[[], object]) -> None:
-    await asyncio.to_thread(wait_for, holds)
+    while not holds():
+        await asyncio.sleep(0.02)
 
 
 @pytest.mark.parametrize("greeting", [b"", TLS_BEGINNING], ids=["silent", "half a handshake"])
@@ -71,7 +72,7 @@ def test_gateway_caps_unauthenticated_connections_and_still_serves_members(
     async def check() -> None:
         async with sites.serve("a"), sites.dial("b", "a") as old, sites.dial("c", "a") as new:
             assert await ask(old, "POST", "/probe") == b"0"
-            with flood(port, FLOOD, greeting) as held:
+            async with flood_from_thread(port, FLOOD, greeting) as held:
                 await wait(lambda: count_open(held) == MAX_WAITING_CONNECTIONS)
                 assert await ask(old, "POST", "/probe") == await ask(new, "POST", "/probe") == b"0"
 
@@ -90,10 +91,13 @@ def test_gateway_keeps_slow_tls_handshake_during_connection_flood(
     sites: Sites, port: int, first: bytes, greeting: bytes, source: str
 ) -> None:
     async def check() -> None:
-        async with sites.serve("a"):
-            with flood(port, 1, first) as sluggish, flood(port, FLOOD, greeting, source) as held:
-                await wait(lambda: count_open(held) <= MAX_WAITING_CONNECTIONS)
-                assert count_open(sluggish) == 1
+        async with (
+            sites.serve("a"),
+            flood_from_thread(port, 1, first) as sluggish,
+            flood_from_thread(port, FLOOD, greeting, source) as held,
+        ):
+            await wait(lambda: count_open(held) <= MAX_WAITING_CONNECTIONS)
+            assert count_open(sluggish) == 1
 
     asyncio.run(check())
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import select
 import socket
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 
 from tests.support.waiting import PATIENCE
 
@@ -22,6 +23,18 @@ def flood(
             held.append(stack.enter_context(connection))
             connection.sendall(greeting)
         yield held
+
+
+@asynccontextmanager
+async def flood_from_thread(
+    port: int, count: int, greeting: bytes = b"", source: str = "127.0.0.1"
+) -> AsyncIterator[list[socket.socket]]:
+    """Flood a server of the running event loop, which must go on accepting meanwhile.
+
+    Otherwise `connect` would block for ever once the kernel's queue for the port is full.
+    """
+    with ExitStack() as stack:
+        yield await asyncio.to_thread(stack.enter_context, flood(port, count, greeting, source))
 
 
 def count_open(connections: Iterable[socket.socket]) -> int:

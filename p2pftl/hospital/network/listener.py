@@ -19,7 +19,7 @@ from contextlib import suppress
 
 from aiohttp import web
 
-from p2pftl.hospital.connections import UnauthenticatedConnections, shut_down_socket
+from p2pftl.hospital.connections import LISTEN_BACKLOG, UnauthenticatedConnections, shut_down_socket
 from p2pftl.hospital.network.transport_state import STALL_SECONDS
 
 MAX_CONNECTIONS_PER_SITE = 32
@@ -56,7 +56,7 @@ class Listener:
         for place in places:
             family, address = place
             try:
-                bound = socket.create_server(address, family=family, backlog=socket.SOMAXCONN)
+                bound = socket.create_server(address, family=family, backlog=LISTEN_BACKLOG)
             except OSError as error:
                 lacks_family = error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
                 if lacks_family and (self._ports or place != places[-1]):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -20,7 +19,7 @@ from pydantic import Field
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.data.sources.profiles import DataProfile
-from p2pftl.hospital.connections import UnauthenticatedConnections
+from p2pftl.hospital.connections import LISTEN_BACKLOG, UnauthenticatedConnections
 from p2pftl.hospital.membership.records import StrictModel
 from p2pftl.hospital.network.status import TwinStatus
 from p2pftl.hospital.node.sum_waiting import SecureSumWaitStatus
@@ -181,7 +180,7 @@ class _MetricsServer(ThreadingTCPServer):
     """Prometheus server that, unlike prometheus_client's, closes idle connections."""
 
     allow_reuse_address = True
-    request_queue_size = socket.SOMAXCONN
+    request_queue_size = LISTEN_BACKLOG
 
     def __init__(self, port: int, registry: CollectorRegistry) -> None:
         self.connections = UnauthenticatedConnections()

@@ -16,7 +16,7 @@ from typing import Any
 
 from pynetdicom.transport import ThreadedAssociationServer
 
-from p2pftl.hospital.connections import UnauthenticatedConnections
+from p2pftl.hospital.connections import LISTEN_BACKLOG, UnauthenticatedConnections
 
 POLL_SECONDS = 0.5
 MAX_SERVED_CONNECTIONS = 32  # includes closed ones whose request pynetdicom is still decoding
@@ -31,7 +31,7 @@ class HandshakeGuardServer(ThreadedAssociationServer):
         note_failed_handshake: called with the caller's IP address
     """
 
-    request_queue_size = socket.SOMAXCONN
+    request_queue_size = LISTEN_BACKLOG
 
     def __init__(
         self, *arguments: Any, note_failed_handshake: Callable[[str], None], **options: Any
