@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import io
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import pydicom
 
 from p2pftl.scanner.synthetic.sources.phantom_cache import load_case, render_cases
 from p2pftl.scanner.synthetic.sources.shipped_scans import ARCHIVE, read_shipped_scans
@@ -15,6 +17,20 @@ from p2pftl.scenario.load import load_scenario
 from tests.scanner.synthetic.quickstart_scans import SCENARIO, list_quickstart_cases, render_scans
 
 STALE = "run python -m tests.scanner.synthetic.quickstart_scans"
+# The reconstruction computes in float32, and rounds to whole HU. A value within about 1e-4 HU of
+# a half is rounded either way, depending on the processor: up to 2 of 16,384 pixels were seen.
+MAX_SHARE_ROUNDED_DIFFERENTLY = 0.002
+
+
+def assert_same_scan(shipped: bytes, rendered: bytes) -> None:
+    """Compare two DICOM files, of which one was computed on another processor."""
+    old = pydicom.dcmread(io.BytesIO(shipped))
+    new = pydicom.dcmread(io.BytesIO(rendered))
+    difference = np.abs(old.pixel_array.astype(int) - new.pixel_array)
+    assert difference.max() <= 1, STALE
+    assert np.mean(difference > 0) <= MAX_SHARE_ROUNDED_DIFFERENTLY, STALE
+    del old.PixelData, new.PixelData
+    assert (old.file_meta, old) == (new.file_meta, new), STALE
 
 
 def test_archive_holds_every_scan_of_the_quickstart_in_5_megabytes() -> None:
@@ -29,7 +45,10 @@ def test_shipped_scans_equal_new_renderings_for_every_scanner_and_class() -> Non
     chosen += {case.pathology: case for case in cases}.values()
     assert len(chosen) == 9
     shipped = list(read_shipped_scans(case.cache_name for case in chosen))
-    assert shipped == list(render_scans(chosen)), STALE
+    for old, new in zip(shipped, render_scans(chosen), strict=True):
+        assert (old.name, old.facts, list(old.files)) == (new.name, new.facts, list(new.files))
+        for name in old.files:
+            assert_same_scan(old.files[name], new.files[name])
 
 
 def test_case_with_another_seed_or_dose_is_not_taken_from_the_archive() -> None:
