@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import sqlite3
 from collections import defaultdict
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
+from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -25,6 +27,8 @@ from p2pftl.data.volumes.mask_choice import MaskAnnotation, MaskSelector
 from p2pftl.data.volumes.nifti import SIDE_CAP, require_volume_readers
 from p2pftl.data.volumes.regions import Mask, Region, intersect_boxes, join_boxes, measure_box
 from p2pftl.data.volumes.structures import FoundStructures
+
+SegmentationT = TypeVar("SegmentationT", bound=Dataset)
 
 TOLERANCE = 0.1  # allowed misalignment of a contour or frame, in voxels
 XOR = "CLOSEDPLANAR_XOR"
@@ -106,8 +110,11 @@ def read_segments(
     require_volume_readers()
     import highdicom
 
-    with open_dicom_file(path, found.where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
-        dataset = highdicom.seg.segread(file)
+    with (
+        open_dicom_file(path, found.where, MULTI_FRAME_FILE_CAP) as file,
+        suppress(*DAMAGES),
+        closing_segmentation(highdicom.seg.segread(file)) as dataset,
+    ):
         drawings = {
             int(number): MaskAnnotation.from_item(dataset.get_segment_description(number))
             for number in dataset.segment_numbers
@@ -137,6 +144,21 @@ def read_segments(
         where=found.where,
         fix="export the segments again",
     )
+
+
+@contextmanager
+def closing_segmentation(segmentation: SegmentationT) -> Iterator[SegmentationT]:
+    """Close the database of a highdicom `Segmentation` at the end of the `with` block.
+
+    highdicom indexes the frames in an SQLite database, and has no method that closes it. Since
+    Python 3.13, a connection that is left to the garbage collector causes a ResourceWarning.
+    """
+    try:
+        yield segmentation
+    finally:
+        for value in vars(segmentation).values():
+            if isinstance(value, sqlite3.Connection):
+                value.close()
 
 
 def check_mask_references_series(path: Path, image: Path, where: str) -> None:

@@ -37,7 +37,7 @@ from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.findings import SkipReason
 from p2pftl.data.image_file import FORMATS
 from p2pftl.data.npz_file import read_array_shapes
-from p2pftl.data.volumes.dicom_masks import DAMAGES
+from p2pftl.data.volumes.dicom_masks import DAMAGES, closing_segmentation
 from p2pftl.data.volumes.formats import get_suffix, is_volume_file
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import allocate_array, choose_grid, resample_labels
@@ -362,9 +362,10 @@ def encode_segmentation(
             content_description=label.description,
             **label.to_arguments(),
         )
-        if label.remarks:
-            segmentation.ImageComments = sanitize_dicom_text(" ".join(label.remarks), COMMENT)
-        return encode_object(segmentation, sources[0], [*structures, *label.remarks])
+        with closing_segmentation(segmentation):
+            if label.remarks:
+                segmentation.ImageComments = sanitize_dicom_text(" ".join(label.remarks), COMMENT)
+            return encode_object(segmentation, sources[0], [*structures, *label.remarks])
     return b""
 
 

@@ -14,6 +14,7 @@ import SimpleITK
 from pydicom import dcmread
 
 from p2pftl.data.volumes import grid
+from p2pftl.data.volumes.dicom_masks import closing_segmentation
 from p2pftl.data.volumes.mask_writer import MaskNames, write_masks
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
 from tests.support.cases import keep_fast
@@ -56,7 +57,8 @@ def test_written_dicom_seg_includes_nested_lesion_in_organ_segment(tmp_path: Pat
     mask[:, 2:8, 2:8], mask[0, 3:5, 3:5] = 1, 2
     structures, geometry = {"organ": [1, 2], "lesion": [2]}, read_volume(files)[1].geometry
     written, reasons = write_masks(mask, geometry, files, structures, tmp_path / "masks" / "1.2")
-    voxels = highdicom.seg.segread(written["dicom_seg"]).get_volume().array
+    with closing_segmentation(highdicom.seg.segread(written["dicom_seg"])) as segmentation:
+        voxels = segmentation.get_volume().array
     assert voxels.sum((0, 1, 2)).tolist() == [72, 4]
     assert [reason.code for reason in reasons] == ["E349"]
 
@@ -123,10 +125,10 @@ def test_written_seg_and_nifti_masks_align_with_source_dicom_series(
     folder = scan_series(tmp_path / "series", **SERIES[name])
     written, notes = write_ball(find_volume(folder), tmp_path)
     slices = {data.SOPInstanceUID: data for data in map(dcmread, folder.iterdir())}
-    segmentation = highdicom.seg.segread(written["dicom_seg"])
-    frames = segmentation.get_pixels_by_source_instance(
-        list(slices), combine_segments=True, assert_missing_frames_are_empty=True
-    )
+    with closing_segmentation(highdicom.seg.segread(written["dicom_seg"])) as segmentation:
+        frames = segmentation.get_pixels_by_source_instance(
+            list(slices), combine_segments=True, assert_missing_frames_are_empty=True
+        )
     expected = [data.pixel_array == BALL_HU + 1024 for data in slices.values()]
     np.testing.assert_array_equal(frames, expected)
     for number, frame in enumerate(segmentation.pixel_array, 1):
@@ -146,7 +148,8 @@ def test_written_seg_and_nifti_masks_align_with_source_dicom_series(
         assert notes == []
         files = SimpleITK.ImageSeriesReader.GetGDCMSeriesFileNames(str(folder))
         check_with_itk(written["mask"], SimpleITK.ReadImage(files))
-        volume = segmentation.get_volume(combine_segments=True)
+        with closing_segmentation(highdicom.seg.segread(written["dicom_seg"])) as segmentation:
+            volume = segmentation.get_volume(combine_segments=True)
         places = volume.map_indices_to_reference(np.argwhere(volume.array))
         assert len(places) == len(points)
         np.testing.assert_allclose(places.mean(0), points.mean(0), atol=1e-3)

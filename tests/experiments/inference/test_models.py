@@ -20,6 +20,7 @@ from typer.testing import CliRunner
 
 import p2pftl
 from p2pftl.core.errors import P2pftlError
+from p2pftl.data.volumes.dicom_masks import closing_segmentation
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.scenario.load import load_scenario
@@ -224,9 +225,10 @@ def test_predicted_masks_align_with_nifti_and_dicom_input(tmp_path: Path) -> Non
     np.testing.assert_allclose(from_dicom.affine, answer.affine)
     assert list(table["liver ml"]) == [pytest.approx(answer.get_fdata().sum() * 0.02)] * 2
     uids = [dcmread(tmp_path / "series" / f"{9 - k}.dcm").SOPInstanceUID for k in range(len(hu))]
-    frames = highdicom.seg.segread(table["dicom_seg"][1]).get_pixels_by_source_instance(
-        uids, combine_segments=True, assert_missing_frames_are_empty=True
-    )
+    with closing_segmentation(highdicom.seg.segread(table["dicom_seg"][1])) as segmentation:
+        frames = segmentation.get_pixels_by_source_instance(
+            uids, combine_segments=True, assert_missing_frames_are_empty=True
+        )
     np.testing.assert_array_equal(np.rot90(frames, -1, (1, 2)), second.get_fdata().T)
 
 

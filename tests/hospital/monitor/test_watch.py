@@ -7,6 +7,8 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -43,6 +45,9 @@ class WatchedFolder:
         self.intake = DicomIngest(self.out)
         self.watch = FolderWatcher(self.folder, self.intake)
 
+    def close(self) -> None:
+        self.intake.store.close()
+
     def look(self, times: int = 1) -> int:
         taken = 0
         for _ in range(times):
@@ -58,8 +63,9 @@ class WatchedFolder:
 
 
 @pytest.fixture
-def watched_folder(tmp_path: Path) -> WatchedFolder:
-    return WatchedFolder(tmp_path)
+def watched_folder(tmp_path: Path) -> Iterator[WatchedFolder]:
+    with closing(WatchedFolder(tmp_path)) as watched:
+        yield watched
 
 
 def test_watcher_ingests_file_once_unchanged_for_two_polls(watched_folder: WatchedFolder) -> None:
@@ -197,7 +203,7 @@ def test_watcher_resumes_after_restart_without_double_counting(
     drop(watched_folder.folder, "broken.dcm", image(8), -1)
     watched_folder.look(3)
     before = watched_folder.found
-    watched_folder.intake.__exit__(None, None, None)
+    watched_folder.close()
     watched_folder.open()
     watched_folder.watch.poll(NOW, 0.0)
     assert watched_folder.look(4) == 0
@@ -453,7 +459,7 @@ def test_watcher_counts_concurrently_written_files_exactly_once(
     assert (found.images, found.again) == (15 * each, each)  # kind 5 is a copy of kind 6
     assert sum(found.twins.values()) == 15 * each
     assert len(found.twins) == 4
-    watched_folder.intake.__exit__(None, None, None)
+    watched_folder.close()
     for path in watched_folder.out.glob(f"*{DEVICE_LOG_SUFFIX}"):
         assert (
             load_device_log(path).state.get("sync.images")

@@ -12,6 +12,7 @@ from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import ExplicitVRLittleEndian, RTStructureSetStorage, generate_uid
 
 from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.volumes.dicom_masks import closing_segmentation
 from p2pftl.scanner.synthetic.dicom_write import DicomStudy, write_slice
 
 SECRET = "Erika^Mustermann"
@@ -108,7 +109,7 @@ def write_seg(path: Path, series: Sequence[Path], mask: Array, names: Sequence[s
         )
         for number, name in enumerate(names, 1)
     ]
-    hd.seg.Segmentation(
+    segmentation = hd.seg.Segmentation(
         [dcmread(file) for file in series],
         mask.astype(np.uint8),
         hd.seg.SegmentationTypeValues.BINARY,
@@ -121,4 +122,6 @@ def write_seg(path: Path, series: Sequence[Path], mask: Array, names: Sequence[s
         manufacturer_model_name="test",
         software_versions="1",
         device_serial_number="1",
-    ).save_as(path)
+    )
+    with closing_segmentation(segmentation):
+        segmentation.save_as(path)

@@ -11,6 +11,8 @@ import numpy as np
 from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import CTImageStorage, ExplicitVRLittleEndian, RTStructureSetStorage, generate_uid
 
+from p2pftl.data.volumes.dicom_masks import closing_segmentation
+
 Masks = Mapping[str, np.ndarray]
 Contour = tuple[str, Any]
 """ContourGeometricType, and points [k, 3] as indices of an array [S, P, L]."""
@@ -121,7 +123,7 @@ def write_segments(
     for source in sources:
         source.SeriesInstanceUID = series
     tissue = codes.SCT.Tissue
-    highdicom.seg.Segmentation(
+    segmentation = highdicom.seg.Segmentation(
         sources,
         np.stack([layout.store(mask) for mask in masks.values()], -1),
         kind,
@@ -137,7 +139,9 @@ def write_segments(
         manufacturer_model_name="test",
         software_versions="1",
         device_serial_number="1",
-    ).save_as(path)
+    )
+    with closing_segmentation(segmentation):
+        segmentation.save_as(path)
 
 
 def _make_dataset(sop_class: Any, modality: str, like: Dataset | None = None) -> Dataset:

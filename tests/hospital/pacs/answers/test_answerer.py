@@ -20,6 +20,7 @@ from pydicom.dataset import Dataset
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.data.dicom.elements import silence_pydicom
+from p2pftl.data.volumes.dicom_masks import closing_segmentation
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.hospital.pacs.answers.answerer import RELOAD_S
@@ -271,11 +272,11 @@ def test_predicted_dicom_segmentation_aligns_with_source_series(
         data.save_as(file)
     logged_store.serve(trained("segmentation"))
     logged_store.receive("1", files)
-    segmentation = highdicom.seg.segread(answer_all(logged_store)[0])
     sources = {data.SOPInstanceUID: data for data in map(dcmread, files)}
-    frames = segmentation.get_pixels_by_source_instance(
-        [*sources], combine_segments=True, assert_missing_frames_are_empty=True
-    )
+    with closing_segmentation(highdicom.seg.segread(answer_all(logged_store)[0])) as segmentation:
+        frames = segmentation.get_pixels_by_source_instance(
+            [*sources], combine_segments=True, assert_missing_frames_are_empty=True
+        )
     assert (frames != (mask > 0)).sum() <= 0.1 * (mask > 0).sum()
     for frame in segmentation.PerFrameFunctionalGroupsSequence:
         uid = frame.DerivationImageSequence[0].SourceImageSequence[0].ReferencedSOPInstanceUID
@@ -295,11 +296,12 @@ def test_unet_on_a_backbone_answers_with_a_dicom_segmentation(
         train_model("segmentation", tmp_path, model=str(tmp_path / "encoder"), rounds=3)
     )
     logged_store.receive("1", files)
-    frames = highdicom.seg.segread(answer_all(logged_store)[0]).get_pixels_by_source_instance(
-        [dcmread(file).SOPInstanceUID for file in files],
-        combine_segments=True,
-        assert_missing_frames_are_empty=True,
-    )
+    with closing_segmentation(highdicom.seg.segread(answer_all(logged_store)[0])) as segmentation:
+        frames = segmentation.get_pixels_by_source_instance(
+            [dcmread(file).SOPInstanceUID for file in files],
+            combine_segments=True,
+            assert_missing_frames_are_empty=True,
+        )
     assert (frames != (mask > 0)).sum() <= 0.1 * (mask > 0).sum()
 
 

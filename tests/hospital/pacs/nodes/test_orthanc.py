@@ -16,6 +16,7 @@ from examples.hospital.network import send_until_stored
 from examples.hospital.pacs import OrthancPacs
 from examples.hospital.scanners import SimulatedCt
 from examples.hospital.sites import federate
+from p2pftl.data.volumes.dicom_masks import closing_segmentation
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume
 from tests.support.data.nodules import PLANTED, scan_spheres, write_annotated
 from tests.support.data.nodules import SLICE_MM as NODULE_SLICE_MM
@@ -135,15 +136,16 @@ def test_node_trains_on_pacs_masks_and_returns_aligned_segmentation(
     assert (site.count_used(), site.count_studies().waiting) == (24, 1)
     assert list_errors(answer, tmp_path) == []
     assert "Unusual input: no." in answer.ImageComments
-    segmentation, truth = highdicom.seg.Segmentation.from_dataset(answer), make_volume()[1] > 0
+    truth = make_volume()[1] > 0
+    ct = highdicom.get_volume_from_series(images)
+    with closing_segmentation(highdicom.seg.Segmentation.from_dataset(answer)) as segmentation:
+        by_reference = segmentation.get_pixels_by_source_instance(
+            [data.SOPInstanceUID for data in new], assert_missing_frames_are_empty=True
+        ).any(-1)
+        by_position = segmentation.get_volume().match_geometry(ct).array.any(-1)
     assert segmentation.FrameOfReferenceUID == new[0].FrameOfReferenceUID
-    by_reference = segmentation.get_pixels_by_source_instance(
-        [data.SOPInstanceUID for data in new], assert_missing_frames_are_empty=True
-    ).any(-1)
     # The liver lies off the middle on each axis, so a flip or a shift by one voxel is below 0.9.
     assert 2 * (by_reference & truth).sum() / (by_reference.sum() + truth.sum()) > 0.9
-    ct = highdicom.get_volume_from_series(images)
-    by_position = segmentation.get_volume().match_geometry(ct).array.any(-1)
     assert np.mean(by_position == (ct.array > 0)) > 0.99
 
 
