@@ -31,6 +31,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.file_lock import lock_file
+from p2pftl.core.utils.paths import is_regular_file
 from p2pftl.hospital.ledger.restore_hold import (
     COPIED,
     hold_releases,
@@ -330,7 +331,7 @@ def _read_last_write(file: Path, owner: bytes, verify: bool) -> tuple[int, bytes
     Raises:
         CheckpointError: E505 if the file has another format
     """
-    if not file.is_file():
+    if not is_regular_file(file):
         return None
     with _connect(file) as database:
         try:

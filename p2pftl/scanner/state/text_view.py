@@ -10,6 +10,7 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError, suggest_name
+from p2pftl.core.utils.paths import is_regular_file
 from p2pftl.scanner.state.device_state import DeviceState, QuarantineWindow
 from p2pftl.scanner.state.exam_doses import Quartiles, read_exam_doses, summarize_protocol_doses
 from p2pftl.scanner.state.log import DeviceLog, DeviceLogEntry, load_device_log
@@ -38,7 +39,7 @@ def find_device_log(place: Path, name: str) -> Path:
         CheckpointError: E501 if the folder has no log
         UsageError: E613 if the folder has no log for this twin
     """
-    if place.is_file():
+    if is_regular_file(place):
         return place
     logs = {
         file.name.removesuffix(DEVICE_LOG_SUFFIX): file

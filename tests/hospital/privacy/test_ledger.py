@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import shutil
 import sqlite3
 from collections.abc import Callable
@@ -87,6 +89,25 @@ def test_ledger_of_version_0_4_0_is_refused_and_left_unchanged(site: Site, has_c
     error = read_error(lambda: release(site, "two", make_cohort([0])))
     assert (error.code, error.where) == (codes.INCOMPATIBLE_VERSION, str(ledger))
     assert (ledger.read_bytes(), copy.exists()) == (content, has_copy)
+
+
+def test_unreachable_copy_of_the_ledger_is_not_replaced_as_if_it_were_missing(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    release(site, "one", make_cohort([0]))
+    copy = make_ledger_backup_folder(site) / "ledger.sqlite"
+    content = copy.read_bytes()
+    stat = os.stat
+
+    def fail_for_copy(path: Any, **options: Any) -> os.stat_result:
+        if str(path) == str(copy):
+            raise OSError(errno.EIO, "the network drive does not answer")
+        return stat(path, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", fail_for_copy)
+        read_error(lambda: release(site, "two", make_cohort([1])))
+    assert copy.read_bytes() == content
 
 
 def test_dp_sgd_that_spends_all_delta_leaves_no_budget_for_statistics(site: Site) -> None:
