@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 
 from p2pftl.core.utils.resources import count_usable_cores, measure_usable_memory
 from p2pftl.data.cache import decode_cache
@@ -62,6 +63,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
     They live to the end, and each full collection would spend a second on them.
     """
+    _start_hypothesis()
     gc.disable()
     try:
         return (yield)
@@ -70,6 +72,15 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(20_000)
         gc.enable()
+
+
+@given(st.none())
+def _start_hypothesis(value: None) -> None:
+    """Let Hypothesis register its random generator, which must happen before `gc.freeze`.
+
+    Hypothesis warns unless it finds the generator's owner with `gc.get_referrers`, which skips
+    frozen objects.
+    """
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
