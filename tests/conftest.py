@@ -39,6 +39,7 @@ import_ray_for_loopback()  # before any test module imports it
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 pytest.register_assert_rewrite("tests.support")
+pytest_plugins = ["tests.support.time_limit"]
 
 WORKER_BYTES = 5 << 29  # 2.5 GiB for a worker of pytest-xdist and the commands that it starts
 RAY_BYTES = 2 << 30  # for the Ray cluster, which only one worker starts

@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-PATIENCE = 900.0  # seconds; only a fault makes a test wait so long
+# Only a fault makes a test wait so long. A quick test reaches its own limit first (time_limit.py).
+PATIENCE = 900.0  # seconds
 NEVER = 10 * PATIENCE  # seconds, for a time limit that must not be what ends a test's wait
 
 
