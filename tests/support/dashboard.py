@@ -7,16 +7,18 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from urllib.error import HTTPError
 from urllib.parse import urljoin
 from urllib.request import Request, urlopen
 
 from playwright.sync_api import Page, sync_playwright
 
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import wait_for
 
 _PROGRAMS = ("chromium", "chromium-browser", "google-chrome")
 BROWSER = next(filter(None, map(shutil.which, _PROGRAMS)), None)
+BROWSER_TIMEOUT_MS = 120_000  # for each step; Playwright's error then names the missing element
 
 
 def read_login(line: str) -> tuple[str, str]:
@@ -37,6 +39,20 @@ def request_jobs(url: str, token: str = "") -> int:
             return refusal.code
 
 
+def wait_for_log_agent(folder: Path) -> bool:
+    """Wait for the dashboard agent of a private cluster, and return whether it serves the logs.
+
+    The agent needs port 52365, for which `ray.init` has no option. If another cluster has that
+    port, the agent stays alive, and the page of an actor's log stays empty for ever.
+    """
+    log = folder / "ray/session_latest/logs/dashboard_agent.log"
+    # These are Ray's words. The text of the OSError differs between versions of Python.
+    success = "Dashboard agent http address"
+    failure = "Failed to start HTTP server"
+    wait_for(lambda: success in log.read_text() or failure in log.read_text())
+    return success in log.read_text()
+
+
 @contextmanager
 def open_actors_page(line: str) -> Iterator[Page]:
     """Open the link, which leads to the table of actors, and log in."""
@@ -44,7 +60,7 @@ def open_actors_page(line: str) -> Iterator[Page]:
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=BROWSER)
         page = browser.new_page(viewport={"width": 1400, "height": 1000})
-        page.set_default_timeout(1000 * PATIENCE)
+        page.set_default_timeout(BROWSER_TIMEOUT_MS)
         page.goto(url)
         dialog = page.get_by_role("dialog")
         dialog.locator("input").fill(token)

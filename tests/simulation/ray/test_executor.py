@@ -49,7 +49,14 @@ from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.settings import ProtocolSettings
 from tests.support.actors import killer, needs_forks
 from tests.support.cases import keep_fast, slow
-from tests.support.dashboard import BROWSER, open_actor, open_actors_page, read_login, request_jobs
+from tests.support.dashboard import (
+    BROWSER,
+    open_actor,
+    open_actors_page,
+    read_login,
+    request_jobs,
+    wait_for_log_agent,
+)
 from tests.support.toys import (
     Large,
     Leaky,
@@ -202,6 +209,7 @@ def test_actor_refuses_a_call_without_the_token(executor: RayExecutor) -> None:
         assert ask(b"", metadata=[("authorization", f"Bearer {token}")])
 
 
+@pytest.mark.slow
 def test_ray_dashboard_shows_twins_and_rounds_in_browser(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
@@ -211,9 +219,7 @@ def test_ray_dashboard_shows_twins_and_rounds_in_browser(
     conduct(run, executor, tmp_path, crews=[("north",), ("south", "west")])
     with open_actors_page(executor.cluster.dashboard) as page:
         page.get_by_role("row").filter(has_text="ALIVE").get_by_text("south, west").wait_for()
-        # `ray.init` has no option for the agent's port, and the logs come from the agent.
-        agent_log = executor.cluster.folder / "ray/session_latest/logs/dashboard_agent.log"
-        if "52365): address already in use" in agent_log.read_text():
+        if not wait_for_log_agent(executor.cluster.folder):
             pytest.skip("another Ray cluster on this machine has the port of the dashboard agent")
         open_actor(page, "north")
         for number in (1, 2):

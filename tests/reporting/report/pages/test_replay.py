@@ -9,10 +9,9 @@ from p2pftl.core import events
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.report.pages.replay import STEPS, build_replay
 from p2pftl.reporting.results.finished_run import load_run
-from tests.support.dashboard import BROWSER
+from tests.support.dashboard import BROWSER, BROWSER_TIMEOUT_MS
 from tests.support.reporting.run_reports import measure_replay, recorded
 from tests.support.reporting.staged import staged
-from tests.support.waiting import PATIENCE
 
 READ_NODES = """nodes => Object.fromEntries(nodes.map(node =>
     [node.parentNode.dataset.name, node.textContent]).filter(([, text]) => text))"""
@@ -41,16 +40,17 @@ def browser():
     if BROWSER is None:
         pytest.skip("needs Chromium")
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=BROWSER, timeout=1000 * PATIENCE)
+        yield playwright.chromium.launch(executable_path=BROWSER, timeout=BROWSER_TIMEOUT_MS)
 
 
 def open_report(browser, folder, stream=STREAM, **options):
     page = browser.new_page(offline=True, **options)
-    page.set_default_timeout(1000 * PATIENCE)
+    page.set_default_timeout(BROWSER_TIMEOUT_MS)
     page.goto(run_report.write_run_report(recorded(folder, stream)).as_uri())
     return page
 
 
+@pytest.mark.slow
 def test_replay_shows_what_the_events_say_at_three_times(browser, tmp_path):
     page = open_report(browser, tmp_path)
     conditions = {
@@ -81,6 +81,7 @@ def test_replay_shows_what_the_events_say_at_three_times(browser, tmp_path):
         assert page.locator(".clock").text_content() == f"{now:.0f} s"
 
 
+@pytest.mark.slow
 def test_replay_plays_by_keyboard_and_touch_and_fits_a_phone(browser, tmp_path):
     page = open_report(browser, tmp_path, viewport={"width": 360, "height": 700}, has_touch=True)
     assert page.evaluate("document.documentElement.scrollWidth") == 360
@@ -98,12 +99,14 @@ def test_replay_plays_by_keyboard_and_touch_and_fits_a_phone(browser, tmp_path):
     assert int(slider.input_value()) < STEPS
 
 
+@pytest.mark.slow
 def test_report_without_javascript_shows_the_still_picture(browser, tmp_path):
     page = open_report(browser, tmp_path, java_script_enabled=False)
     assert page.locator(".replay").is_hidden()
     assert page.locator(".replay + .chart").is_visible()
 
 
+@pytest.mark.slow
 def test_markup_in_a_name_stays_text_and_no_other_script_runs(browser, tmp_path):
     name = "'\"&#34;><script>document.title = 'taken'</script>"
     stream = [events.TrainingStarted(t=1.0, twin=name, round=0, until=2.0)]
