@@ -1,8 +1,10 @@
-# `make run` and `make test` need nothing but Python 3.11+, git and make: each sets up .venv first.
+# `make run` and `make test` need Python 3.11 to 3.14, git and make: each sets up .venv first.
 # `make run` installs only the package; the developer tools come with `make test` or `make check`.
-PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+# Unless PYTHON is given, an existing environment keeps its Python.
+PYTHON ?= $(shell test -x $(BIN)/python && echo $(BIN)/python || echo python3)
+CHECK_PYTHON := .ci/check_python.py --goals '$(or $(MAKECMDGOALS),setup)'
 READY := $(VENV)/ready
 DEV := $(VENV)/dev-ready
 # uv installs faster than pip, and is used if it is present. `TORCH=default UV=` chooses pip.
@@ -18,12 +20,15 @@ PARALLEL := -n auto --maxprocesses 8 --dist loadgroup --no-loadscope-reorder --d
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup run demo-hospital test test-all test-oldest test-newest test-live simulate check guard bench bench-full docs dist clean
+.PHONY: setup check-python run demo-hospital test test-all test-oldest test-newest test-live simulate check guard bench bench-full docs dist clean
 
 setup: $(DEV)
 
-$(READY): pyproject.toml constraints.txt
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "p2pftl needs Python 3.11 or newer, this is " + sys.version.split()[0])'
+$(DEV) $(VENV)/hospital-ready: CHECK_PYTHON += --compiler
+check-python:
+	@$(PYTHON) $(CHECK_PYTHON) --venv $(VENV)
+
+$(READY): pyproject.toml constraints.txt | check-python
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(INSTALL) --editable .
 	touch $@
@@ -63,6 +68,7 @@ test-oldest test-newest: OTHER = $(VENV)-$(@:test-%=%)
 # Ray starts too slowly without bytecode.
 test-oldest test-newest: export PYTHONDONTWRITEBYTECODE :=
 test-oldest test-newest:
+	@$(PYTHON) $(CHECK_PYTHON) --compiler
 	rm -rf $(OTHER)
 	$(PYTHON) -m venv $(OTHER)
 	$(OTHER)/bin/python -m pip install --quiet --constraint constraints.txt uv
