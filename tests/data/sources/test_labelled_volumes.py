@@ -179,13 +179,17 @@ def scenario(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     }
 
 
+# At the scenario's rate, the regression oscillates, and rounding alone moves R² from 0.95 to 0.77.
+STEADY_TRAINING = {"optimizer": "adam", "lr": 0.001, "epochs": 5, "shift": 1, "flip": True}
+
+
 @pytest.mark.parametrize(
     ("changes", "metric"),
     [
         ({}, "accuracy"),
         slow({"method": "gossip_lda"}, "auroc"),
         slow({"task": "multilabel"}, "auroc"),
-        slow({"task": "regression", "rounds": 8}, "r2"),
+        slow({"task": "regression", "rounds": 8, "training": STEADY_TRAINING}, "r2"),
     ],
 )
 def test_federated_training_on_3d_volumes_reaches_target_score(
