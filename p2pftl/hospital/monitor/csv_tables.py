@@ -6,6 +6,7 @@ import csv
 import io
 from collections.abc import Callable, Iterator, Sequence
 
+from p2pftl.core.utils.csv_cells import escape_formula
 from p2pftl.reporting.results.scanners.record import ScannerRecord
 
 # time, then the cells after "scanner" and "time"
@@ -25,7 +26,6 @@ WATER_VALUES = {
     "cusum_down": "cusum.dn",
     "ewma": "ewma",
 }
-FORMULA_STARTS = ("=", "+", "-", "@", "\t", "\r")
 
 
 def format_csv_table(name: str, scanners: Sequence[ScannerRecord]) -> str:
@@ -43,10 +43,7 @@ def format_csv_table(name: str, scanners: Sequence[ScannerRecord]) -> str:
 
 
 def _format_cell(value: object) -> object:
-    if isinstance(value, float):
-        return round(value, 4)
-    # Prefix text that a spreadsheet would otherwise run as a formula.
-    return f"'{value}" if isinstance(value, str) and value.startswith(FORMULA_STARTS) else value
+    return round(value, 4) if isinstance(value, float) else escape_formula(value)
 
 
 def _list_water_rows(scanner: ScannerRecord) -> Rows:
