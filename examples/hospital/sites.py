@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+import io
 import re
 import subprocess
 import sys
@@ -22,7 +24,6 @@ from p2pftl.hospital.consortium.experiments import select_experiment
 from p2pftl.hospital.membership.site import SITE_FILE, open_site
 from p2pftl.hospital.pacs.overview import SiteOverview, read_overview
 from p2pftl.hospital.site_page import PAGE_FILE
-from p2pftl.reporting.results.table import Table
 
 SCENARIO = Path(__file__).with_name("scenario.yaml")
 P2PFTL = (sys.executable, "-m", "p2pftl")
@@ -117,8 +118,10 @@ class HospitalSite:
 
     def write_labels(self, labels: Mapping[str, str]) -> None:
         """Replace the table of labels by StudyInstanceUID -> label."""
-        table = Table(("StudyInstanceUID", "label"), [*labels.items()])
-        write_atomically(self.home / "labels.csv", table.to_csv())
+        text = io.StringIO()
+        writer = csv.writer(text, lineterminator="\n")
+        writer.writerows([("StudyInstanceUID", "label"), *labels.items()])
+        write_atomically(self.home / "labels.csv", text.getvalue())
 
     @contextmanager
     def run_node(self, federation: Federation, executor: str = "local") -> Iterator[None]:

@@ -13,6 +13,7 @@ from p2pftl.cli.options import Trust, option
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.csv_cells import unescape_formula
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.core.utils.terminal_text import format_count, print_text
 
@@ -98,7 +99,7 @@ def predict(
         content = predictions.format_csv().encode(errors="surrogateescape")
         write_atomically(out, content, mode=0o600)
         cells = chain.from_iterable(csv.reader(earlier.splitlines()))
-        delete_earlier_masks(masks, cells, predictions.mask_files)
+        delete_earlier_masks(masks, map(unescape_formula, cells), predictions.mask_files)
     except OSError as error:
         raise make_write_error(out, error) from None
     print_text(f"model {model} ({trained.describe_self_check(trained.self_check_difference)})")

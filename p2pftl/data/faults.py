@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pftl.core.errors import DataError
+from p2pftl.core.utils.csv_cells import escape_formula
 
 MAX_OTHER_KINDS = 5  # in the error message; the list has all of them
 
@@ -47,7 +48,8 @@ def format_fault_list(faults: Sequence[Fault]) -> bytes:
     writer.writerow(("code", "problem", "where", "file", "other_file"))
     for fault in faults:
         paths = [os.path.abspath(path) if path else "" for path in (fault.file, fault.other_file)]
-        writer.writerow((fault.error.code, fault.error.problem, fault.error.where, *paths))
+        row = (fault.error.code, fault.error.problem, fault.error.where, *paths)
+        writer.writerow(map(escape_formula, row))
     return os.fsencode(text.getvalue())
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Literal
 
 from p2pftl.core.plugins.given_objects import list_given_objects
 from p2pftl.core.plugins.trust import grant_trust
+from p2pftl.core.utils.csv_cells import unescape_formula
 from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.core.utils.optional import require_packages
 from p2pftl.experiments.api.models import PathOrText
@@ -143,7 +144,10 @@ class Comparison:
         require_packages("pandas", "a table")
         import pandas
 
-        return pandas.read_csv(self.path / SUMMARY_CSV, dtype={"variant": str})
+        converters = {"metric": unescape_formula}  # users name the metrics of their own tasks
+        return pandas.read_csv(
+            self.path / SUMMARY_CSV, dtype={"variant": str}, converters=converters
+        )
 
     def __repr__(self) -> str:
         return f"<Comparison {self.path}>"

@@ -19,6 +19,7 @@ import numpy.typing as npt
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder
+from p2pftl.core.utils.csv_cells import escape_formula
 from p2pftl.core.utils.progress import track_activity, track_items
 from p2pftl.data.archives import find_archive, is_folder, list_files_and_zip_members
 from p2pftl.data.boxes import Boxes
@@ -216,11 +217,12 @@ class Predictions:
         return [*lines, f"warning {self.warning}"] if self.warning else lines
 
     def format_csv(self) -> str:
-        """Return the rows as a CSV table."""
+        """Return the rows as a CSV table, with formulas escaped."""
+        columns = list({key: 0 for row in self.rows for key in row})
         text = io.StringIO()
-        writer = csv.DictWriter(text, list({key: 0 for row in self.rows for key in row}))
-        writer.writeheader()
-        writer.writerows(self.rows)
+        writer = csv.writer(text)
+        writer.writerow(map(escape_formula, columns))
+        writer.writerows([escape_formula(row.get(key)) for key in columns] for row in self.rows)
         return text.getvalue()
 
 

@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from p2pftl.core.utils.csv_cells import escape_formula
 from p2pftl.reporting.results.formatting import NO_VALUE, format_metric
 
 _LATEX_ESCAPES = str.maketrans(
@@ -79,11 +80,10 @@ class Table:
             yield [_make_cell(value) for value, _ in zip(row, self.headings, strict=True)]
 
     def to_csv(self) -> str:
-        """Return the table as CSV text, without its caption."""
+        """Return the table as CSV text, without its caption and with formulas escaped."""
         text = io.StringIO()
         csv.writer(text, lineterminator="\n").writerows(
-            [f"{value:.12g}" if isinstance(value, float) else value for value in row]
-            for row in (self.titles, *self.rows)
+            map(_format_csv_cell, row) for row in (self.titles, *self.rows)
         )
         return text.getvalue()
 
@@ -116,6 +116,10 @@ class Table:
 
     def _list_lines(self) -> list[Sequence[object]]:
         return [self.titles, *self.iterate_cells()]
+
+
+def _format_csv_cell(value: object) -> object:
+    return f"{value:.12g}" if isinstance(value, float) else escape_formula(value)
 
 
 def _make_cell(value: object) -> Cell:

@@ -9,6 +9,7 @@ import pytest
 from PIL import Image
 
 from p2pftl.core.errors import DataError
+from p2pftl.data.faults import Fault, format_fault_list
 from p2pftl.data.sources.boxes import DicomBoxes
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
@@ -156,3 +157,9 @@ def test_slices_with_faulty_boxes_are_listed_and_skippable(tmp_path: Path, text:
         (tmp_path / f"1.2.{k}.xml").write_text(annotation)
     source = DicomBoxes(str(tmp_path), str(tmp_path), size=64)
     assert count_faults_and_kept_samples(source, "E333") == (2, 2)
+
+
+def test_fault_list_escapes_place_that_a_spreadsheet_would_run() -> None:
+    fault = Fault(DataError("E334", "the line has too many cells", where="=table.csv:2"))
+    (row,) = csv.DictReader(format_fault_list([fault]).decode().splitlines())
+    assert row["where"] == "'=table.csv:2"

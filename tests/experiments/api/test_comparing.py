@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import os
 import signal
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 import p2pftl
 from p2pftl.core.events import RoundDone
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
+from p2pftl.reporting.results.table import Table
 from tests.support.experiments.api import SMALL, Net, make_sites, train
 
 
@@ -62,3 +64,9 @@ def test_comparison_of_a_class_and_of_a_lambda_gives_the_same_results() -> None:
     from_lambda = compare(model=lambda classes: Net(classes), seeds=2, out="lambda")
     assert set(from_lambda.table["seeds"]) == {2}
     assert from_class.table["mean"].equals(from_lambda.table["mean"])
+
+
+def test_comparison_table_has_metric_name_without_the_escape_of_its_file(tmp_path: Path) -> None:
+    table = Table(("metric", "variant", "mean"), [("-log p", "gossip", -0.5)])
+    (tmp_path / "summary.csv").write_text(table.to_csv())
+    assert p2pftl.Comparison(tmp_path).table.to_numpy().tolist() == [["-log p", "gossip", -0.5]]

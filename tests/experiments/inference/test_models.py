@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import shutil
 import subprocess
@@ -332,6 +333,34 @@ def test_predict_command_writes_csv_and_overwrites_only_with_force(
     table.write_text(f"mask,dicom_seg\n{masks}/a.nii.gz,answers-masks/a.dcm\n")
     assert CliRunner().invoke(app, [*arguments, "--force"]).exit_code == 0
     assert [file.name for file in masks.iterdir()] == ["mine.dcm"]
+
+
+def test_predict_command_escapes_names_that_a_spreadsheet_would_run(
+    pictures: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(shutil.copytree(pictures, tmp_path / "pictures"))
+    table = Path("table.csv")
+    table.write_text(table.read_text().replace(",mm,", ",=1+1,"))
+    data = describe_pictures(Path.cwd(), targets=["=1+1"])
+    model = train(tmp_path / "run", data, task="regression").path / "models/ct-01.safetensors"
+    shutil.copy("clear/0.png", "@a.png")
+    assert CliRunner().invoke(app, ["predict", str(model), "@a.png"]).exit_code == 0
+    (row,) = csv.DictReader(Path("predictions.csv").read_text().splitlines())
+    assert row["file"] == "'@a.png"
+    assert float(row["'=1+1"]) > 0
+
+
+def test_predict_command_deletes_earlier_mask_whose_name_was_escaped(
+    run: p2pftl.Run, pictures: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    mask = Path("@out-masks/a.png")
+    mask.parent.mkdir()
+    mask.touch()
+    Path("@out.csv").write_text(f"mask\n'{mask}\n")
+    files = map(str, (run.path / "models/ct-01.safetensors", pictures / "clear/0.png"))
+    assert CliRunner().invoke(app, ["predict", *files, "--out=@out.csv", "--force"]).exit_code == 0
+    assert not mask.exists()
 
 
 @pytest.mark.parametrize("given", ["out-masks/a.png", "out-masks", ".", "links", "out.csv"])

@@ -274,6 +274,16 @@ def test_figure_save_rejects_unknown_format(figures, tmp_path):
         figures["accuracy"].save(tmp_path / "x.jpg")
 
 
+def test_figures_command_escapes_class_names_that_a_spreadsheet_would_run(tmp_path, monkeypatch):
+    monkeypatch.setattr("tests.support.reporting.staged.CLASSES", ("=1+1", "-1", "@a"))
+    run = save(tmp_path / "run", twins=2, rounds=2)
+    options = ["--only=ct-01/confusion", "--format=csv"]
+    assert CliRunner().invoke(app, ["figures", str(run), *options]).exit_code == 0
+    with (run / "figures" / "ct-01_confusion.csv").open(newline="") as file:
+        header, *rows = csv.reader(file)
+    assert header[1:] == [row[0] for row in rows] == ["'=1+1", "-1", "'@a"]
+
+
 def test_figures_command_writes_selected_figures_and_formats(run, figures, tmp_path):
     def write(*options):
         result = CliRunner().invoke(app, ["figures", str(run), *options])
