@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import math
 import re
+import shutil
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
+import yaml
 
-from benchmarks.guard import list_hub_models
+from benchmarks.guard import list_hub_models, shrink_scenario
+from p2pftl.core import events
 from p2pftl.core.errors import ScenarioError
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.privacy import count_needed_patients
@@ -24,6 +28,47 @@ from tests.support.runs import run_locally
 
 ROOT = Path(__file__).parents[2]
 SCENARIOS = sorted((ROOT / "scenarios").rglob("*.yaml"))
+FEWEST_SLICES = {
+    "synthetic_ct": 1,
+    "synthetic_boxes": 1,
+    "synthetic_slices": 8,
+    "synthetic_volumes": 8,
+}
+
+
+def is_self_contained(path: Path) -> bool:
+    """Return whether a scenario needs neither real data nor a download."""
+    text = path.read_text()
+    return "$P2PFTL_DATA" not in text and not list_hub_models(text)
+
+
+def shrink_for_quick_run(document: dict[str, Any]) -> dict[str, Any]:
+    """Return a scenario without baselines, and with even fewer images than `make guard` uses.
+
+    The twins all stay, because the size of a message can depend on their number.
+    """
+    small = shrink_scenario({"seed": 1, **document})
+    data = small["data"]
+    if data["use"] in FEWEST_SLICES:
+        data["slices"] = FEWEST_SLICES[data["use"]]
+    training = small.get("training", {})
+    if {"batch", "seconds_per_sample"} <= training.keys():
+        # The run must reach its last incident, although fewer rounds wait for fewer deadlines.
+        training["seconds_per_sample"] *= 1.5 * training["batch"]
+        training["batch"] = 1
+    return small | {"local_baseline": False, "transfer_baseline": False}
+
+
+@pytest.fixture(scope="module")
+def small_scenarios(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the scenarios and of the files that they name. Source tasks are shrunk too."""
+    root = tmp_path_factory.mktemp("small")
+    for folder in ("scenarios", "topologies"):
+        shutil.copytree(ROOT / folder, root / folder)
+    for path in filter(is_self_contained, SCENARIOS):
+        small = shrink_for_quick_run(yaml.safe_load(path.read_text()))
+        (root / path.relative_to(ROOT)).write_text(yaml.safe_dump(small, sort_keys=False))
+    return root
 
 
 def is_slow_to_plan(path: Path) -> bool:
@@ -57,6 +102,20 @@ def test_bundled_scenario_compiles_with_patient_disjoint_splits(
         )
         assert not train & validation
         assert not (train | validation) & test
+
+
+@pytest.mark.parametrize(
+    "path", [path for path in SCENARIOS if is_self_contained(path)], ids=lambda path: path.stem
+)
+def test_bundled_scenario_runs_with_few_patients_and_rounds(
+    path: Path, small_scenarios: Path, tmp_path: Path
+) -> None:
+    ran = run_locally(small_scenarios / path.relative_to(ROOT), "--quiet", out=tmp_path / "run")
+    assert ran.code == 0, ran.out + ran.err
+    end = max(event.t for event in ran.of(events.RoundDone))
+    incidents = yaml.safe_load(path.read_text()).get("incidents", ())
+    missed = [incident for incident in incidents if incident.get("at", 0) > end]
+    assert not missed, "the shrunk run is too short for these incidents"
 
 
 @pytest.mark.parametrize("variant", ["local", "fedavg", "unguarded"])
