@@ -81,8 +81,9 @@ def test_secure_aggregation_invariants_hold_in_many_random_fault_scenarios(first
     assert not [failure for seed in range(first, first + 100) if (failure := check_seed(seed))]
 
 
-@pytest.mark.parametrize("first", range(FIRST_WAITING_SEED, FIRST_WAITING_SEED + 40, 4))
-@pytest.mark.slow
+@pytest.mark.parametrize(
+    "first", keep_fast(range(FIRST_WAITING_SEED, FIRST_WAITING_SEED + 40, 4), FIRST_WAITING_SEED)
+)
 def test_waiting_sum_ends_with_every_awaited_twin_under_random_faults(first: int) -> None:
     assert not [failure for seed in range(first, first + 4) if (failure := check_seed(seed))]
 

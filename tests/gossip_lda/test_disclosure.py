@@ -17,6 +17,7 @@ from p2pftl.gossip_lda.policy import Records
 from p2pftl.learning.privacy.ledger import SimulatedLedger
 from p2pftl.topology.topologies import Ring
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
+from tests.support.cases import slow
 from tests.support.policies.lda_sites import STUDY_POLICY, draw_site, make_sites
 from tests.support.toys import simulate
 
@@ -28,8 +29,7 @@ def draw_growing_studies(name: str, round: int) -> Cohort:
     return replace(images, bags=Bags("study", patients, patients, Pooling(0.5, negative=0)))
 
 
-@pytest.mark.parametrize("secure_aggregation", [None, SecureAggregation()])
-@pytest.mark.slow
+@pytest.mark.parametrize("secure_aggregation", [None, slow(SecureAggregation())])
 def test_personalised_peer_weights_do_not_affect_what_sites_send(
     tmp_path: Path, secure_aggregation: Any
 ) -> None:

@@ -120,7 +120,6 @@ def charges(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.mark.parametrize("consenting", [NAMES, NAMES[2:], ()])
-@pytest.mark.slow
 def test_dp_score_histogram_uses_only_consenting_sites_but_keeps_full_noise(
     consenting: tuple[str, ...], charges: list[int], totals: dict[str, Any], tmp_path: Path
 ) -> None:

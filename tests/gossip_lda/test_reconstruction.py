@@ -25,7 +25,6 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import build_plan_from_federation
 from tests.support.runs import write_scenario
 
-pytestmark = pytest.mark.slow
 pytest.importorskip("timm")
 
 SIDE, RAMPS = 16, 63
@@ -103,6 +102,7 @@ def measure_errors(products: np.ndarray, images: np.ndarray) -> np.ndarray:
     return np.abs(images[:, None] - rebuilt).mean(2).min(1)
 
 
+@pytest.mark.slow
 def test_malicious_weights_reconstruct_images_from_noise_free_statistics(tmp_path: Path) -> None:
     task, images = build_victim(tmp_path)
     used = [*SHOWN, *range(PIXELS, WIDTH)]

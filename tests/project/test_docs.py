@@ -506,14 +506,34 @@ def test_doc_images_are_small_and_self_contained() -> None:
     assert 20_000 < os.path.getsize(ROOT / "docs/images/report.png") < 300_000
 
 
-def test_each_documented_security_guarantee_links_to_existing_tests() -> None:
+def has_quick_case(file: str, name: str) -> bool:
+    """Return whether `make test` runs any case of a test, given its file relative to the root."""
+    module = importlib.import_module(file.removesuffix(".py").replace("/", "."))
+    marks = [*get_marks(module, "pytestmark"), *get_marks(getattr(module, name), "pytestmark")]
+    axes = [mark.args[1] for mark in marks if mark.name == "parametrize"]
+    return is_quick(marks) and all(
+        any(is_quick(get_marks(case, "marks")) for case in cases) for cases in axes
+    )
+
+
+def get_marks(owner: object, attribute: str) -> list[Any]:
+    marks = getattr(owner, attribute, [])
+    return [*marks] if isinstance(marks, list | tuple) else [marks]
+
+
+def is_quick(marks: list[Any]) -> bool:
+    return not any(mark.name in ("slow", "live") for mark in marks)
+
+
+def test_each_documented_security_guarantee_links_to_existing_tests_and_a_quick_one() -> None:
     page = ROOT / "docs/security.md"
     promises = page.read_text().partition("## Promises")[2]
     rows = [row for row in promises.splitlines() if re.match(r"\| (?!promise|\*\*)", row)]
     assert len(rows) > 20
     for row in rows:
-        links = re.findall(r'\((\.\./tests/\S+) "(test_\w+)"\)', row)
+        links = re.findall(r'\(\.\./(tests/\S+) "(test_\w+)"\)', row)
         assert links, row
         assert len(links) == row.count("../tests/"), row
         for file, name in links:
-            assert f"def {name}(" in (page.parent / file).read_text(), name
+            assert f"def {name}(" in (ROOT / file).read_text(), name
+        assert any(has_quick_case(file, name) for file, name in links), row

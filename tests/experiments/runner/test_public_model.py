@@ -16,6 +16,7 @@ from p2pftl.experiments.runner.model_card import SEEDED_NOISE, STAYS_AT_SITE
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.gossip_lda.private.estimator import PrivateEstimator
 from p2pftl.learning.networks.model_file import read_model_file
+from tests.support.cases import slow
 from tests.support.hospital import nodes
 
 PUBLIC_MODEL = "models/public/consortium.safetensors"
@@ -40,8 +41,7 @@ def run_private(folder: Path, data_seed: int, count: int, **changes: Any) -> Pat
     return folder / "run"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("secure_aggregation", [{}, None])
+@pytest.mark.parametrize("secure_aggregation", [{}, slow(None)])
 def test_published_dp_model_depends_on_patients_only_through_noisy_aggregate(
     secure_aggregation: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,7 @@ import pytest
 from typer.testing import Result
 
 from p2pftl.core import codes
+from tests.support.cases import slow
 from tests.support.hospital.archives import FakeArchive, serve_web
 from tests.support.hospital.nodes import (
     federate,
@@ -21,14 +22,12 @@ from tests.support.hospital.pacs_studies import make_series
 from tests.support.hospital.proposals import CODE, propose
 from tests.support.hospital.single_site import ALONE, edit, init, join, run
 
-pytestmark = pytest.mark.slow
-
 
 def run_site_command(folder: Path, *words: str) -> Result:
     return p2pftl(folder, "site", *words, "--site=north/site")
 
 
-@pytest.mark.parametrize("remedy", ["reuse", "other folder"])
+@pytest.mark.parametrize("remedy", ["reuse", slow("other folder")])
 def test_new_experiment_needs_permission_to_reuse_data_folder_of_earlier_one(
     tmp_path: Path, remedy: str
 ) -> None:
@@ -47,6 +46,7 @@ def test_new_experiment_needs_permission_to_reuse_data_folder_of_earlier_one(
     assert run_site_command(tmp_path, "check", "lung.federation").exit_code == 0
 
 
+@pytest.mark.slow
 def test_new_federation_cannot_start_on_data_folder_of_unrelated_experiment(tmp_path: Path) -> None:
     init(tmp_path, "--allow-non-private")
     run(tmp_path)

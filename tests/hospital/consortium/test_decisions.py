@@ -89,7 +89,6 @@ def test_experiment_extension_applies_only_after_site_operator_approves(joined: 
         assert read_end_at_south(joined) == get_today() + timedelta(days)
 
 
-@pytest.mark.slow
 def test_extending_superseded_experiment_resumes_it_without_removed_site(joined: Path) -> None:
     approve_everywhere(joined, propose(joined))
     p2pftl(joined, "federate", "--update=lung.federation", "--remove=west", "--site=north/site")

@@ -21,7 +21,6 @@ from tests.support.hospital.renewal import renew, replace_card
 from tests.support.hospital.single_site import PRIVATE, edit, init, join, run
 
 
-@pytest.mark.slow
 def test_key_renewal_and_migration_preserve_spent_privacy_budget_and_data_split(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

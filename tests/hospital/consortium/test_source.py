@@ -43,7 +43,7 @@ from tests.support.hospital.nodes import (
 )
 from tests.support.hospital.proposals import answer, get_store, propose, reuse_data
 from tests.support.hospital.running_sites import SITES, stay, wait_for, wait_for_status
-from tests.support.hospital.single_site import ALONE
+from tests.support.hospital.single_site import ALONE, init, join
 from tests.support.runs import run_locally
 
 SECOND: dict[str, Any] = {"name": "next", "source": {"scenario": "first.yaml"}, "transfer": "head"}
@@ -110,6 +110,23 @@ def claim_weights(finished_sites: Path, weights: bytes, **changes: Any) -> None:
     with zipfile.ZipFile(file.path) as archive:
         files = {entry: archive.read(entry) for entry in terms.files}
     write_federation(file.path, terms, files, members)
+
+
+def test_single_site_sends_no_source_model_and_refuses_one_that_it_has_not_trained(
+    tmp_path: Path,
+) -> None:
+    init(tmp_path, "--allow-non-private", "--cloud")
+    assert join(tmp_path, "run", "--executor=local", method="fedavg").exit_code == 0
+    shutil.copy(tmp_path / "lung.yaml", tmp_path / "first.yaml")
+    make(tmp_path, **SECOND, sites="north", topology=ALONE, method="fedavg")
+    assert [*read_federation(tmp_path / "lung.federation").terms.files] == ["scenario.yaml"]
+    model = load_file(find_model(tmp_path, "north"))
+    (source,) = tmp_path.glob("north/site/sources/*")
+    backbone = load_file(source)
+    assert model.keys() - backbone.keys() == {"head.weight", "head.bias"}
+    backbone[min(backbone)] += 1
+    claim_weights(tmp_path, save(backbone))
+    assert "other weights than lung saved here" in read_error(agree(tmp_path, "north"))
 
 
 @pytest.mark.slow

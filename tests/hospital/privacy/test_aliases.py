@@ -20,6 +20,7 @@ from p2pftl.hospital.privacy.budget import describe_budget
 from p2pftl.hospital.privacy.cohort_checks import check_no_aliases, confirm_aliases
 from p2pftl.hospital.privacy.sealed_cohort import CohortSealTracker
 from p2pftl.hospital.privacy.twin_ledger import TrainingPatients, TwinLedger
+from tests.support.cases import slow
 from tests.support.hospital.federations import make_private
 from tests.support.hospital.ledgers import make_cohort, make_site, open_ledger, release
 from tests.support.hospital.nodes import p2pftl, read_error
@@ -114,10 +115,9 @@ def test_dp_sgd_stops_for_image_that_is_withdrawn_under_another_id(tmp_path: Pat
         ledger.has_excluded_samples()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "spent"),
-    [("withdrawal", "23 patients spent up to 3"), ("release", "24 patients spent up to 4")],
+    [slow("withdrawal", "23 patients spent up to 3"), ("release", "24 patients spent up to 4")],
 )
 def test_seal_refuses_renamed_patient_until_operator_links_the_ids(
     tmp_path: Path, event: str, spent: str, monkeypatch: pytest.MonkeyPatch

@@ -568,7 +568,6 @@ def test_withdrawal_by_id_alone_equals_removing_the_person_in_every_layout(
     assert {person for person in range(1, 8) if b"/%d-a" % person in cached} == kept
 
 
-@pytest.mark.slow
 def test_dp_sgd_card_does_not_reveal_the_only_patient_with_a_study(tmp_path: Path) -> None:
     bench = Bench(tmp_path, "picture table")
     others = [replace(make_scans(person)[0], study="") for person in range(1, 30)]

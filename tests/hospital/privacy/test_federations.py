@@ -15,6 +15,7 @@ from p2pftl.hospital.membership.decisions import DecisionStore, DeclinedExperime
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.privacy.budget import describe_budget
 from p2pftl.twin.secure_aggregation.contributor import Contributor
+from tests.support.cases import slow
 from tests.support.hospital.federations import (
     LDA,
     SITES,
@@ -33,8 +34,7 @@ def describe_budgets(sites_folder: Path) -> list[str]:
     return [describe_budget(open_site(sites_folder / name / "site")) for name in SITES]
 
 
-@pytest.mark.parametrize("is_secure", [True, False])
-@pytest.mark.slow
+@pytest.mark.parametrize("is_secure", [True, slow(False)])
 def test_dp_federation_sends_no_exact_counts_scores_hashes_or_timings(
     is_secure: bool, tmp_path: Path
 ) -> None:
@@ -100,7 +100,6 @@ def test_secure_aggregation_without_noise_is_recorded_as_non_private(
     assert any(twin.train and twin.scores and twin.model and twin.busy_seconds for twin in twins)
 
 
-@pytest.mark.slow
 def test_sites_publish_same_model_and_charge_test_patients_only_with_consent(
     tmp_path: Path,
 ) -> None:

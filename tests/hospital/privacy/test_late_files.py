@@ -14,6 +14,7 @@ from p2pftl.data.tables import read_table
 from p2pftl.hospital.consortium.experiments import SiteExperiment, find_experiment
 from p2pftl.hospital.consortium.sealing import list_cohorts
 from p2pftl.hospital.membership.site import open_site
+from tests.support.cases import slow
 from tests.support.dirty_cohorts import make_scans, write_cohort
 from tests.support.hospital.federations import join_and_seal, make_private
 from tests.support.hospital.nodes import (
@@ -80,8 +81,9 @@ def test_overwriting_one_patients_headers_removes_no_other_patient(tmp_path: Pat
     assert len(list_cohorts(experiment, "run")[1]["ct-01"]) == 7
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("layout", ["picture table", "dicom accessions", "labelled volumes"])
+@pytest.mark.parametrize(
+    "layout", ["picture table", slow("dicom accessions"), slow("labelled volumes")]
+)
 def test_late_table_line_has_no_effect_on_sealed_patients(tmp_path: Path, layout: str) -> None:
     home = tmp_path / "north"
     scans = [make_scans(person)[0] for person in range(1, 7)]

@@ -146,7 +146,6 @@ def test_systemd_unit_grants_write_access_to_privacy_ledger_backup(tmp_path: Pat
     assert f"\nEnvironment=XDG_STATE_HOME={home}\nReadWritePaths={folder}\n" in unit
 
 
-@pytest.mark.slow
 def test_deleting_run_or_moving_data_does_not_restore_privacy_budget(tmp_path: Path) -> None:
     init(tmp_path, named=True)
     folder = run(tmp_path, **PRIVATE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -228,8 +229,7 @@ def test_restore_brings_back_no_removed_member_or_declined_experiment(
     assert len(consent.read_consent().cards) == 2
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_new_machine", [False, True])
+@pytest.mark.parametrize("is_new_machine", [False, slow(True)])
 def test_restore_draws_no_second_noise_and_charges_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_new_machine: bool
 ) -> None:
@@ -254,6 +254,22 @@ def test_restore_draws_no_second_noise_and_charges_once(
             command(north, "site", "confirm-restore", "--yes", "--released=lung")
     run_nodes(north)
     assert list_events(tmp_path, events.TwinDone)
+    assert describe_budget(site) == spent
+
+
+def test_later_version_of_same_format_draws_no_second_noise_and_charges_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (north,) = federate_and_seal(tmp_path, 1, **make_private(tmp_path))
+    run_nodes(north)
+    site = open_site(north / "site")
+    spent = describe_budget(site)
+    assert "patients spent up to" in spent
+    for name, module in [*sys.modules.items()]:
+        if name.partition(".")[0] == "p2pftl" and "__version__" in vars(module):
+            monkeypatch.setattr(module, "__version__", "99.1.0")
+    monkeypatch.delattr("p2pftl.gossip_lda.private.exchange.compute_batch")
+    run_nodes(north)
     assert describe_budget(site) == spent
 
 

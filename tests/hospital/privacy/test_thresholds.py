@@ -60,7 +60,6 @@ def test_organiser_cannot_set_release_threshold_above_site_setting(tmp_path: Pat
     assert "limits.batch_patients" in read_error(refusal)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("new_studies", [1, 13])
 def test_dp_training_starts_at_site_patient_threshold_not_organiser_threshold(
     tmp_path: Path, new_studies: int

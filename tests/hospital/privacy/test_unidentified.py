@@ -12,6 +12,7 @@ from p2pftl.hospital.admission import validate_and_ask_consent
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.site_page import format_alerts
 from p2pftl.hospital.site_plan import read_site_data
+from tests.support.cases import slow
 from tests.support.hospital.federations import make_private
 from tests.support.hospital.label_tables import write_table
 from tests.support.hospital.nodes import find_free_port, write_pictures
@@ -21,9 +22,8 @@ from tests.support.hospital.single_site import edit, init, join
 PATIENT_IDS = ("ANONYMOUS", "ANONYMOUS", "", *(f"P{number}" for number in range(1, 9)))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("origin", ["scanner", "table"])
-@pytest.mark.parametrize("is_declared", [False, True])
+@pytest.mark.parametrize("origin", ["scanner", slow("table")])
+@pytest.mark.parametrize("is_declared", [False, slow(True)])
 def test_scans_without_patient_id_are_excluded_under_dp_unless_declared_distinct(
     tmp_path: Path, origin: str, is_declared: bool
 ) -> None:

@@ -20,6 +20,7 @@ from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.node.host import DataWithdrawn, Host
 from p2pftl.hospital.privacy.budget import describe_budget
 from p2pftl.twin import io
+from tests.support.cases import slow
 from tests.support.hospital.federations import (
     LDA,
     list_events,
@@ -67,8 +68,9 @@ def test_withdrawn_patient_stays_out_under_new_id_or_with_new_images(tmp_path: P
     assert release(site, "two", make_cohort(range(4), scan="later"), epsilon=1) == 3
 
 
-@pytest.mark.parametrize("method", ["gossip", "statistics", "dp-sgd", "private statistics"])
-@pytest.mark.slow
+@pytest.mark.parametrize(
+    "method", [slow("gossip"), slow("statistics"), "dp-sgd", slow("private statistics")]
+)
 def test_patient_who_withdraws_during_training_is_in_no_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
@@ -107,7 +109,6 @@ def test_patient_who_withdraws_during_training_is_in_no_message(
     assert "23 training" in checked
 
 
-@pytest.mark.slow
 def test_site_that_declines_during_training_sends_no_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
