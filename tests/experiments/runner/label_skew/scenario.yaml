@@ -2,11 +2,11 @@
 name: label-skew
 seed: 7
 rounds: 12
-source: {scenario: source.yaml}
 topology: {use: exponential, twins: 8}
 links: {latency: 0.1, bandwidth: 2.0e6, jitter: 0.02, loss: 0.01}
 data: {use: synthetic_ct, task: opacity_type, patients: 300, slices: 2, split: {use: dirichlet, alpha: 0.3, min_patients: 10}, test: 0.3, left_out_sites: [ct-09]}
-model: {backbone: compact}
+# A backbone trained in the run would depend on the processor's rounding, and so would the refusals.
+model: {backbone: compact, weights: SYNTHETIC_CT_V2}
 transfer: {use: head, standardise: false}
 training: {lr: 0.3, decay: 0.9, batch: 8, steps: 8, loss: balanced, seconds_per_sample: 0.02}
 evaluate: {every: 12}
