@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.import_path import export_import_path
 from p2pftl.core.utils.resources import (
     count_usable_cores,
     measure_free_memory,
@@ -107,13 +108,12 @@ class _Worker:
 
     def __init__(self, *modules: str) -> None:
         self.connection, theirs = Pipe()
-        python_path = {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
         with theirs:
             self.process = subprocess.Popen(
                 [sys.executable, "-P", "-m", __name__, str(theirs.fileno()), *modules],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
-                env=os.environ | _ONE_THREAD | _KEEP_MEMORY | python_path,
+                env=os.environ | _ONE_THREAD | _KEEP_MEMORY | export_import_path(),
                 start_new_session=True,  # Ctrl-C reaches only the parent, which ends this process
             )
 

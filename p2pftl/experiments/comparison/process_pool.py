@@ -16,10 +16,10 @@ from contextlib import redirect_stdout, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError, describe_os_error
 from p2pftl.core.plugins.trust import is_trust_granted
+from p2pftl.core.utils.import_path import export_import_path
 from p2pftl.core.utils.resources import Gpu, match_gpu_numbering
 from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.signals import InterruptHandler
@@ -288,11 +288,8 @@ def _describe_failure(log: Path, code: int) -> str:
 
 
 def _build_environment(gpu: Gpu | None) -> dict[str, str]:
-    """Return environment variables that make a worker use this p2pftl, one thread and `gpu`."""
-    package_folder = str(Path(p2pftl.__file__).parents[1])
-    paths = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
-    paths = [package_folder, *(path for path in paths if path != package_folder)]
-    variables = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
+    """Return environment variables that give a worker this import path, one thread and `gpu`."""
+    variables = {**os.environ, "OMP_NUM_THREADS": "1", **export_import_path()}
     if gpu:
         variables |= match_gpu_numbering() | {"CUDA_VISIBLE_DEVICES": gpu.name}
     return variables

@@ -19,6 +19,7 @@ from pathlib import Path
 import psutil
 
 from p2pftl.core.errors import describe_os_error
+from p2pftl.core.utils.import_path import export_import_path
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray.environment import RAY_ENVIRONMENT, create_private_folder
 
@@ -97,7 +98,7 @@ def _start_process(address: Path, late_modules: Sequence[str]) -> subprocess.Pop
     environment = {**RAY_ENVIRONMENT, **os.environ}
     environment["TMPDIR"] = str(address.parent)
     # The forks must run the same copy of each package as the driver.
-    environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
+    environment |= export_import_path()
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(str(address))
         listener.listen(socket.SOMAXCONN)
