@@ -1,6 +1,7 @@
 """Start the command line, as `p2pftl` or as `python -m p2pftl`."""
 
 import sys
+from pathlib import Path
 
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.operating_system import check_operating_system
@@ -20,5 +21,13 @@ def main() -> None:
     run_command_line()
 
 
+def _forget_working_folder() -> None:
+    """Remove the folder that `python -m` puts first on the import path, unless p2pftl is in it."""
+    # A file such as opendp.py in that folder would run in place of a library.
+    if not sys.flags.safe_path and Path(sys.path[0]) != Path(__file__).parents[1]:
+        del sys.path[0]
+
+
 if __name__ == "__main__":
+    _forget_working_folder()
     main()

@@ -36,6 +36,7 @@ from p2pftl.simulation.ray.environment import (
 )
 from p2pftl.simulation.ray.forking.control import NO_FORKS, ForkServer, take_fork_server
 from p2pftl.simulation.ray.placement import Machine
+from p2pftl.simulation.ray.worker_setup import make_import_path_hook
 
 logger = logging.getLogger(__name__)
 
@@ -113,7 +114,7 @@ class RayCluster:
                 self._start(raise_if_stopped)
             else:
                 logger.info("on an existing cluster, %s", NO_FORKS)
-                self._attach(address=self.address)
+                self._attach()
 
     @contextlib.contextmanager
     def _stop_on_error(self) -> Iterator[None]:
@@ -211,9 +212,16 @@ class RayCluster:
                 processes.remove_folder(folder)
             logging.getLogger("ray").setLevel(self._ray_log_level)
 
-    def _attach(self, **options: Any) -> None:
+    def _attach(self) -> None:
         """Connect this process to a running cluster."""
-        address = ray.init(namespace=self.namespace, **QUIET, **options).dashboard_url
+        runtime_env: dict[str, Any] = {}
+        # Ray Client cannot send a hook, and passes no folder of this machine to the workers.
+        if "://" not in (self.address or ""):
+            runtime_env["worker_process_setup_hook"] = make_import_path_hook()
+        if self.fork_server:
+            runtime_env["py_executable"] = self.fork_server.command
+        context = ray.init(self.address, namespace=self.namespace, runtime_env=runtime_env, **QUIET)
+        address = context.dashboard_url
         node = ray.get_runtime_context().get_node_id()
         self._vital_processes = processes.find_matching_processes(
             lambda one: one.name() in head.VITAL_PROCESSES and node in " ".join(one.cmdline())
@@ -231,18 +239,16 @@ class RayCluster:
         variables |= {"TMPDIR": str(folder), "RAY_TMPDIR": str(folder), "RAY_ADDRESS": None}
         # A file such as yaml.py in the working folder must not replace a module of Ray's processes.
         variables["PYTHONSAFEPATH"] = "1"
-        runtime_env = None
+        variables |= NO_SPARE_WORKERS
         self.fork_server = take_fork_server()
         if self.fork_server:
             logger.info("the actors are forked from one process")
-            runtime_env = {"py_executable": self.fork_server.command}
-            variables |= NO_SPARE_WORKERS
         for attempt in range(1, START_ATTEMPTS + 1):
             try:
                 with set_environment(**variables):
                     self._start_head(folder, raise_if_stopped)
                     # Given an address instead of ADDRESS_FILE, Ray would not use the token.
-                    self._attach(runtime_env=runtime_env)
+                    self._attach()
                 if len(self._vital_processes) == len(head.VITAL_PROCESSES):
                     self._private_machines = _query_machines()
                     return

@@ -22,6 +22,7 @@ from tests.support.hospital.nodes import (
     read_fingerprint,
     write_pictures,
 )
+from tests.support.own_cluster import start_own_cluster
 from tests.support.runs import Watched, finished, run_locally, strays, write_scenario
 from tests.support.waiting import NEVER, PATIENCE, wait_for
 
@@ -198,25 +199,12 @@ def test_waiting_node_ends_with_e624_and_an_exit_code_after_which_systemd_restar
     assert strays(short) == []
 
 
-OWN_CLUSTER = """
-import sys, ray
-print(ray.init(address="local", include_dashboard=False).address_info["gcs_address"], flush=True)
-sys.stdin.read()
-"""
-
-
 def test_run_on_the_users_cluster_uses_its_token_and_reports_its_dead_raylet(
     scenario: Path, tmp_path: Path, short: Path
 ) -> None:
     settings = LOOPBACK_ONLY | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "c" * 64}
-    with subprocess.Popen(
-        [sys.executable, "-c", OWN_CLUSTER],
-        env=os.environ | settings | {"RAY_TMPDIR": str(short)},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-    ) as cluster:
-        settings["RAY_ADDRESS"] = cluster.stdout.readline().strip()
+    with start_own_cluster(short, settings["RAY_AUTH_TOKEN"]) as address:
+        settings["RAY_ADDRESS"] = address
         with Watched(scenario, *OPTIONS, out=tmp_path / "out", temporary=short, **settings) as run:
             run.until("round 2/")
             find_ray_process(short, "raylet").kill()

@@ -10,10 +10,12 @@ import random
 import re
 import shutil
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from importlib.util import find_spec
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
@@ -29,6 +31,7 @@ import ray
 from p2pftl.core import events
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
 from p2pftl.core.params import Vector
+from p2pftl.core.utils.import_path import list_import_path
 from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState
 from p2pftl.learning.privacy.dp_sgd import NoiseSource
 from p2pftl.learning.privacy.gaussian import add_noise
@@ -75,9 +78,22 @@ FOUR = Ring(twins=4).build(1)
 
 
 @pytest.fixture(scope="module")
-def executor() -> Iterator[RayExecutor]:
+def import_path(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    """The driver's import path. No new process would find its last folder by itself."""
+    return [*list_import_path(), str(tmp_path_factory.mktemp("project"))]
+
+
+@pytest.fixture(scope="module")
+def executor(
+    import_path: list[str], tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RayExecutor]:
     """One Ray for all tests of this module; at the end nothing of it is left."""
-    started = RayExecutor(run="tests")
+    working_folder = tmp_path_factory.mktemp("working")
+    (working_folder / "stray.py").touch()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "path", import_path.copy())
+        patch.chdir(working_folder)
+        started = RayExecutor(run="tests")
     folder = started.cluster.folder
     yield started
     pids = [home.location.pid for home in started._actors.actors.values() if home.location]
@@ -165,6 +181,13 @@ def call_in_each_actor(executor: RayExecutor, function: Callable[[], Any]) -> li
     assert len({executor.get_process_id(name) for name in names}) == 2
     actors = map(ray.get_actor, names)
     return ray.get([actor.call_in_worker_thread.remote(function) for actor in actors])
+
+
+def test_actor_has_exactly_the_import_path_of_the_driver(
+    executor: RayExecutor, import_path: list[str]
+) -> None:
+    answers = call_in_each_actor(executor, lambda: (sys.path, find_spec("stray")))
+    assert answers == [(import_path, None)] * 2
 
 
 @needs_forks

@@ -1,0 +1,49 @@
+"""Give Ray's worker processes, and thereby the actors, exactly the driver's import path.
+
+Ray puts the driver's working folder first on each worker's `sys.path`, so a file such as opendp.py
+in that folder would run in place of a library. Ray has no option against this. The driver cannot
+connect from another folder either, because its other threads use relative paths meanwhile.
+
+A setup hook therefore sets the path when a worker starts. See
+https://docs.ray.io/en/latest/ray-core/handling-dependencies.html for `worker_process_setup_hook`.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from typing import SupportsIndex
+
+from p2pftl.core.utils.import_path import list_import_path
+
+
+def make_import_path_hook() -> Callable[[], None]:
+    """Return a setup hook that gives a worker the present import path of this process.
+
+    A worker whose Python is installed at another path needs its own libraries. It keeps its own
+    import path, followed by that of this process.
+    """
+    driver_path = list_import_path()
+    driver_python = (sys.prefix, sys.base_prefix)
+    working_folder = os.getcwd()
+
+    # Ray sends a local function with its code. It must use nothing of p2pftl, because the worker
+    # could find another copy of the package before the path is set.
+    def adopt_import_path() -> None:
+        path = driver_path
+        if (sys.prefix, sys.base_prefix) != driver_python:
+            path = sys.path + [entry for entry in driver_path if entry not in sys.path]
+
+        class PathBeforeFirstTask(list[str]):
+            """An import path that undoes Ray's additions, which come after the hook."""
+
+            def insert(self, index: SupportsIndex, entry: str) -> None:
+                if entry == working_folder:  # Ray adds it last, after the script's folder
+                    sys.path = path
+                else:
+                    super().insert(index, entry)
+
+        sys.path = PathBeforeFirstTask(path)
+
+    return adopt_import_path
