@@ -62,7 +62,7 @@ from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.simulation.interfaces import Executor
 from p2pftl.simulation.interruptible import InterruptibleExecutor
 from p2pftl.simulation.ray.address import check_address
-from p2pftl.simulation.ray.environment import import_ray_for_loopback
+from p2pftl.simulation.ray.environment import import_ray, import_ray_for_loopback
 from p2pftl.simulation.ray.forking.control import warm_up_fork_server
 from p2pftl.simulation.reaper import start_cleanup_process
 
@@ -461,6 +461,8 @@ def _start_executor(
     if address in (None, "local"):
         address = None
         import_ray_for_loopback()
+    else:
+        import_ray(needs_token=check_address(address))
     from p2pftl.simulation.ray.executor import RayExecutor
 
     scenario = federation.scenario

@@ -12,7 +12,7 @@ from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.simulation.ray.environment import TOKEN_FILE, keep_first_token
+from p2pftl.simulation.ray.environment import TOKEN_FILE, is_token_mode_set
 
 CONNECT_TIMEOUT = 2.0
 USE_LOCAL_HINT = "use --executor local"
@@ -24,22 +24,21 @@ _CHECK_ALIVE_METHOD = "/ray.rpc.NodeInfoGcsService/CheckAlive"
 ProbeAnswer = Literal["ray", "token", "other"]
 
 
-def check_address(address: str | None) -> None:
+def check_address(address: str | None) -> bool:
     """Check that a Ray cluster is reachable at an address and accepts the user's token.
-
-    Sets RAY_AUTH_MODE to the cluster's mode. Ray reads this variable on import, and with the wrong
-    mode it would fail later without an explanation.
 
     Args:
         address: HOST:PORT, ray://HOST:PORT or "auto"; None or "local" for a private cluster, which
             needs no check
 
+    Returns:
+        Whether the cluster requires the user's token.
+
     Raises:
-        UsageError: E604 if no cluster responds, E606 if the token is missing or wrong, or this
-            process has used another one
+        UsageError: E604 if no cluster responds, E606 if the token is missing or wrong
     """
     if address in (None, "local"):
-        return
+        return False
     place = _find_local_cluster() if address == "auto" else address
     if place is None:
         raise UsageError(
@@ -64,7 +63,7 @@ def check_address(address: str | None) -> None:
     port = int(found["port"])
     _check_port(place, host, port, hint)
     if found["client"] or os.environ.get("RAY_USE_TLS", "0") not in ("", "0"):
-        return
+        return is_token_mode_set()  # the probe speaks neither protocol
     # Probe without a token first, to find out whether the cluster requires one.
     answer = _probe_cluster(host, port, "")
     if answer == "other":
@@ -73,16 +72,10 @@ def check_address(address: str | None) -> None:
             f"the server at {place} is not Ray",
             fix=f"{hint}, or {USE_LOCAL_HINT}",
         )
-    token = _read_auth_token() if answer == "token" else ""
-    if kept := keep_first_token(""):
-        if answer != "token" or _probe_cluster(host, port, kept) != "ray":
-            raise UsageError(
-                codes.RAY_TOKEN_REQUIRED,
-                f"the Ray cluster at {place} does not use the token of an earlier run of this"
-                " process, and Ray cannot change tokens",
-                fix="restart Python, or the kernel of the notebook",
-            )
-    elif answer == "token" and _probe_cluster(host, port, token) != "ray":
+    if answer == "ray":
+        return False
+    token = _read_auth_token()
+    if _probe_cluster(host, port, token) != "ray":
         reason = "the configured token was rejected" if token else "no token is configured"
         problem = f"the Ray cluster at {place} requires a token, but {reason}"
         raise UsageError(
@@ -93,8 +86,7 @@ def check_address(address: str | None) -> None:
                 " shows it)"
             ),
         )
-    keep_first_token(token)
-    os.environ["RAY_AUTH_MODE"] = "token" if token else "disabled"
+    return True
 
 
 def _check_port(place: str, host: str, port: int, hint: str) -> None:

@@ -24,15 +24,17 @@ from p2pftl.core.utils.resources import count_usable_cores, match_gpu_numbering
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray import head
+from p2pftl.simulation.ray.address import check_address
 from p2pftl.simulation.ray.environment import (
     LOOPBACK_ONLY,
     NO_SPARE_WORKERS,
     RAY_ENVIRONMENT,
     create_private_folder,
     find_token_command,
-    keep_first_token,
+    forget_token,
     set_environment,
-    write_token_file,
+    use_own_token,
+    use_private_token,
 )
 from p2pftl.simulation.ray.forking.control import NO_FORKS, ForkServer, take_fork_server
 from p2pftl.simulation.ray.placement import Machine
@@ -104,8 +106,10 @@ class RayCluster:
             raise_if_stopped: called while a private cluster starts; its exception ends the start
 
         Raises:
-            UsageError: E604 if there is no cluster at the address, or Ray does not start
+            UsageError: E604 if there is no cluster at the address, Ray does not start, or this
+                process is connected already; E606 if the cluster's token cannot be used
         """
+        _check_disconnected()
         for key, value in RAY_ENVIRONMENT.items():
             os.environ.setdefault(key, value)
         logging.getLogger("ray").setLevel(logging.ERROR)
@@ -114,7 +118,8 @@ class RayCluster:
                 self._start(raise_if_stopped)
             else:
                 logger.info("on an existing cluster, %s", NO_FORKS)
-                self._attach()
+                with use_own_token(check_address(self.address)):
+                    self._attach()
 
     @contextlib.contextmanager
     def _stop_on_error(self) -> Iterator[None]:
@@ -205,9 +210,8 @@ class RayCluster:
             if self.fork_server:
                 self.fork_server.stop()
             self._kill_head()
-            if self._vital_processes and self.address is None:
-                # Ray has kept the token. The processes of a later `ray.init` by the user need it.
-                os.environ["RAY_AUTH_TOKEN"] = keep_first_token("")
+            if not ray.is_initialized():
+                forget_token()  # a later `ray.init` by the user must read the user's own
             for folder in _used_folders:
                 processes.remove_folder(folder)
             logging.getLogger("ray").setLevel(self._ray_log_level)
@@ -235,17 +239,17 @@ class RayCluster:
         _check_loopback()
         self.folder = folder = create_private_folder()
         _used_folders.append(folder)
-        variables = write_token_file(folder) | LOOPBACK_ONLY | match_gpu_numbering()
+        variables: dict[str, str | None] = {**LOOPBACK_ONLY, **NO_SPARE_WORKERS}
+        variables |= match_gpu_numbering()
         variables |= {"TMPDIR": str(folder), "RAY_TMPDIR": str(folder), "RAY_ADDRESS": None}
         # A file such as yaml.py in the working folder must not replace a module of Ray's processes.
         variables["PYTHONSAFEPATH"] = "1"
-        variables |= NO_SPARE_WORKERS
         self.fork_server = take_fork_server()
         if self.fork_server:
             logger.info("the actors are forked from one process")
         for attempt in range(1, START_ATTEMPTS + 1):
             try:
-                with set_environment(**variables):
+                with set_environment(**variables), use_private_token(folder):
                     self._start_head(folder, raise_if_stopped)
                     # Given an address instead of ADDRESS_FILE, Ray would not use the token.
                     self._attach()
@@ -255,7 +259,7 @@ class RayCluster:
                 raise ChildProcessError("its raylet or GCS server died")
             except Exception as error:
                 raise_if_stopped()
-                if attempt == START_ATTEMPTS:
+                if attempt == START_ATTEMPTS or isinstance(error, UsageError):
                     raise
                 cause = self._describe_start_failure(error)
             logger.warning("starting Ray failed: %s", cause)
@@ -312,6 +316,16 @@ class RayCluster:
                 cause = "its agent missed Ray's limit of 15 s"
         cores = format_count(count_usable_cores(), "core")
         return f"{cause} (load {os.getloadavg()[0]:.0f} on {cores})"
+
+
+def _check_disconnected() -> None:
+    """Raise E604 if the user's own Ray session is open, which a failed start would end."""
+    if ray.is_initialized():
+        raise UsageError(
+            codes.NO_RAY_CLUSTER,
+            "this process is already connected to a Ray cluster",
+            fix="call ray.shutdown() first, or use the local executor",
+        )
 
 
 def _check_loopback() -> None:

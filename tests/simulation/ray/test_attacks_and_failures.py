@@ -240,19 +240,5 @@ def test_python_process_survives_a_dead_raylet_and_resumes_on_a_new_cluster(
         finally:
             script.kill()
     assert "caught E624" in output
-    assert "resumed ['RAY_AUTH_TOKEN']" in output  # for the user's own `ray.init`
+    assert "resumed []" in output
     assert strays(short) == []
-
-
-def test_users_own_cluster_starts_after_a_run_in_the_same_process(
-    scenario: Path, tmp_path: Path, short: Path
-) -> None:
-    script = f"""
-import p2pftl
-p2pftl.run({str(scenario)!r}, executor="ray", out="out", rounds=1, report=False)
-import ray
-ray.init(include_dashboard=False, num_cpus=1)
-assert ray.get(ray.remote(lambda: 7).remote()) == 7
-"""
-    environment = os.environ | {"HOME": str(tmp_path), "TMPDIR": str(short)}
-    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=environment, check=True)

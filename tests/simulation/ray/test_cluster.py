@@ -25,7 +25,7 @@ from p2pftl.core.events import Event
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.simulation import processes
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.ray.environment import LOOPBACK_ONLY, keep_first_token, set_environment
+from p2pftl.simulation.ray.environment import LOOPBACK_ONLY, forget_token, set_environment
 from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.topology.topologies import Ring
 from tests.support.private_data import write_private_scenario
@@ -54,11 +54,10 @@ PAIRS = [("ct-01", "ct-02"), ("ct-03", "ct-04"), ("ct-05", "ct-06")]
 
 
 @pytest.fixture(scope="module", autouse=True)
-def keep_to_loopback_and_to_the_token_of_earlier_tests() -> Iterator[None]:
-    token = keep_first_token("")
-    authentication = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token} if token else {}
-    with set_environment(**LOOPBACK_ONLY, **authentication):
+def keep_to_loopback_and_use_a_token() -> Iterator[None]:
+    with set_environment(**LOOPBACK_ONLY, RAY_AUTH_MODE="token", RAY_AUTH_TOKEN="c" * 64):
         yield
+    forget_token()
 
 
 @pytest.fixture(scope="module")

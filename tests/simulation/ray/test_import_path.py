@@ -97,10 +97,11 @@ def test_actor_imports_from_the_working_folder_only_if_the_driver_does(
     (tmp_path / "project" / "in_project.py").touch()
     (tmp_path / "here.py").touch()
     with ExitStack() as stack:
-        address = stack.enter_context(start_own_cluster(short, "")) if cluster == "own" else ""
+        address = stack.enter_context(start_own_cluster(short, "own")) if cluster == "own" else ""
         output = subprocess.check_output(
             [sys.executable, *options, "-c", DRIVER, cluster, address],
             cwd=tmp_path,
+            env=os.environ | {"RAY_AUTH_TOKEN": "own"},
             timeout=PATIENCE,
         )
     answer = json.loads(output)

@@ -18,7 +18,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.simulation import processes
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.ray.environment import LOOPBACK_ONLY, keep_first_token, set_environment
+from p2pftl.simulation.ray.environment import LOOPBACK_ONLY, forget_token, set_environment
 from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.simulation.ray.placement import Machine
 from p2pftl.topology.topologies import Ring
@@ -44,9 +44,7 @@ def cluster() -> Iterator[Cluster]:
     before = processes.find_descendants()
     folder = Path(tempfile.mkdtemp(prefix="c", dir="/tmp"))
     (folder / "ray").mkdir()
-    token = keep_first_token("")
-    authentication = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token} if token else {}
-    with set_environment(**LOOPBACK_ONLY, **authentication):
+    with set_environment(**LOOPBACK_ONLY, RAY_AUTH_MODE="token", RAY_AUTH_TOKEN="c" * 64):
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("RAY_TMPDIR", str(folder))
             patch.setenv("RAY_enable_worker_prestart", "0")
@@ -56,6 +54,7 @@ def cluster() -> Iterator[Cluster]:
             made = Cluster(initialize_head=True, head_node_args=options | quiet)
         yield made
         made.shutdown()
+    forget_token()
     processes.kill_processes([one for one in processes.find_descendants() if one not in before])
     shutil.rmtree(folder, ignore_errors=True)
 

@@ -76,7 +76,6 @@ def test_failing_start_is_repeated_names_its_cause_and_leaves_no_process_or_open
     script = tmp_path / "head.py"
     script.write_text(FAILING_HEAD.format(log=log, orphans=str(tmp_path / "orphans")))
     monkeypatch.setattr(head, "__file__", str(script))
-    monkeypatch.setattr("p2pftl.simulation.ray.environment._kept_tokens", [])  # Ray reads none
     start_cleanup_process()
     own = psutil.Process()
     children = set(own.children())
