@@ -41,6 +41,7 @@ from p2pftl.scenario.plan import compile_plan
 from p2pftl.simulation import processes
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.ray import watchdog
+from p2pftl.simulation.ray.environment import MAX_TEMPORARY_PATH
 from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.incidents import Crash
@@ -154,6 +155,17 @@ def test_private_ray_cluster_listens_on_loopback_only(executor: RayExecutor) -> 
     ]
     assert len(hosts) > 3
     assert [host for host in hosts if not host.is_loopback] == []
+
+
+def test_ray_sockets_would_fit_below_the_longest_accepted_temporary_folder(
+    executor: RayExecutor,
+) -> None:
+    folder = executor.cluster.folder
+    sockets = [path.relative_to(folder.parent) for path in folder.glob("ray/session_2*/sockets/*")]
+    # The name of a session ends with a process ID, which can have seven digits.
+    longest = [re.sub(r"_\d+/sockets/", "_4194304/sockets/", f"/{path}") for path in sockets]
+    assert any("dash" in path for path in longest)
+    assert MAX_TEMPORARY_PATH + max(map(len, longest)) <= 107
 
 
 def test_ray_dashboard_requires_auth_token(executor: RayExecutor) -> None:
