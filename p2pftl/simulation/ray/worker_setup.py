@@ -27,6 +27,9 @@ def make_import_path_hook() -> Callable[[], None]:
     driver_path = list_import_path()
     driver_python = (sys.prefix, sys.base_prefix)
     working_folder = os.getcwd()
+    # Ray adds the script's folder if the driver imports from it, and then the working folder.
+    script_folder = os.path.dirname(os.path.realpath(sys.argv[0]))
+    is_added_twice = script_folder == working_folder and script_folder in sys.path
 
     # Ray sends a local function with its code. It must use nothing of p2pftl, because the worker
     # could find another copy of the package before the path is set.
@@ -38,11 +41,15 @@ def make_import_path_hook() -> Callable[[], None]:
         class PathBeforeFirstTask(list[str]):
             """An import path that undoes Ray's additions, which come after the hook."""
 
+            additions_left = 2 if is_added_twice else 1  # of the working folder
+
             def insert(self, index: SupportsIndex, entry: str) -> None:
-                if entry == working_folder:  # Ray adds it last, after the script's folder
-                    sys.path = path
-                else:
+                if entry != working_folder:
                     super().insert(index, entry)
+                    return
+                self.additions_left -= 1
+                if not self.additions_left:
+                    sys.path = path
 
         sys.path = PathBeforeFirstTask(path)
 

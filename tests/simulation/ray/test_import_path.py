@@ -87,8 +87,13 @@ executor.stop()
 @pytest.mark.parametrize("cluster", ["forks", "no forks", "own"])
 @pytest.mark.parametrize(
     ("options", "found"),
-    [(["-P"], ["in_project"]), ([], ["here", "in_project"])],
-    ids=["command", "notebook"],
+    [
+        (["-P", "-c", DRIVER], ["in_project"]),
+        (["-c", DRIVER], ["here", "in_project"]),
+        (["driver.py"], ["here", "in_project"]),
+        (["project/driver.py"], ["in_project"]),
+    ],
+    ids=["command", "notebook", "script in the working folder", "script elsewhere"],
 )
 def test_actor_imports_from_the_working_folder_only_if_the_driver_does(
     cluster: str, options: list[str], found: list[str], tmp_path: Path, short: Path
@@ -96,10 +101,12 @@ def test_actor_imports_from_the_working_folder_only_if_the_driver_does(
     (tmp_path / "project").mkdir()
     (tmp_path / "project" / "in_project.py").touch()
     (tmp_path / "here.py").touch()
+    for folder in (tmp_path, tmp_path / "project"):
+        (folder / "driver.py").write_text(DRIVER)
     with ExitStack() as stack:
         address = stack.enter_context(start_own_cluster(short, "own")) if cluster == "own" else ""
         output = subprocess.check_output(
-            [sys.executable, *options, "-c", DRIVER, cluster, address],
+            [sys.executable, *options, cluster, address],
             cwd=tmp_path,
             env=os.environ | {"RAY_AUTH_TOKEN": "own"},
             timeout=PATIENCE,
