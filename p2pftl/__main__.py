@@ -4,12 +4,14 @@ import sys
 from pathlib import Path
 
 from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.import_path import keep_children_from_working_folder
 from p2pftl.core.utils.operating_system import check_operating_system
 from p2pftl.core.utils.terminal_text import print_text
 
 
 def main() -> None:
     """Import the command line and run it. Ctrl-C during the import exits with code 130."""
+    keep_children_from_working_folder()
     try:
         check_operating_system()
         from p2pftl.cli.main import main as run_command_line

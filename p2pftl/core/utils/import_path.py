@@ -1,9 +1,26 @@
-"""Describe this process's import path, so that other processes can import the same modules."""
+"""Let other processes import the same modules as this one, and none of the working folder."""
 
 from __future__ import annotations
 
 import os
 import sys
+
+# Python accepts any value. This one tells p2pftl's setting from the user's.
+_SAFE_PATH_BY_US = ("PYTHONSAFEPATH", "p2pftl")
+
+
+def keep_children_from_working_folder() -> None:
+    """Keep every Python that this process starts from importing files of the working folder.
+
+    Libraries start Python too. Since Python 3.14, a progress bar of tqdm is enough to start the
+    resource tracker of multiprocessing with `python -c`, which searches that folder first.
+    """
+    os.environ.setdefault(*_SAFE_PATH_BY_US)
+
+
+def copy_users_environment() -> dict[str, str]:
+    """Return the environment for a command of the user, whose script may import its neighbours."""
+    return dict(item for item in os.environ.items() if item != _SAFE_PATH_BY_US)
 
 
 def list_import_path() -> list[str]:

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.import_path import copy_users_environment
 from p2pftl.scanner.qa.alarms import Alarm
 
 ALARM_TIMEOUT_S = 30.0
@@ -88,7 +89,7 @@ def _run_command(command: str, timeout: float, alarm: Alarm) -> str:
         command,
         shell=True,
         stdin=subprocess.PIPE,
-        env=os.environ | variables,
+        env=copy_users_environment() | variables,
         start_new_session=True,
     ) as process:
         try:

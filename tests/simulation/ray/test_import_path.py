@@ -58,6 +58,29 @@ def test_python_m_p2pftl_imports_no_library_from_the_working_folder(tmp_path: Pa
     assert log.read_text() == ""
 
 
+LIBRARY_AND_ALARM = """
+import atexit, subprocess, sys
+from p2pftl.__main__ import main
+from p2pftl.core.utils.import_path import copy_users_environment
+
+atexit.register(subprocess.run, [sys.executable, "-c", "import json"])
+atexit.register(
+    lambda: subprocess.run([sys.executable, "-c", "import helper"], env=copy_users_environment())
+)
+main()
+"""
+
+
+def test_python_started_by_a_library_ignores_the_working_folder_unlike_a_users_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PYTHONSAFEPATH", raising=False)
+    log = write_stray_modules(tmp_path, {"json", "helper"})
+    command = [sys.executable, "-P", "-c", LIBRARY_AND_ALARM, "--version"]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=PATIENCE)
+    assert log.read_text().split() == ["helper"]
+
+
 DRIVER = """
 import json, os, platform, sys
 from importlib.util import find_spec
