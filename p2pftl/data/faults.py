@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import os
 import re
 from collections import Counter
@@ -12,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pftl.core.errors import DataError
-from p2pftl.core.utils.csv_cells import escape_formula
+from p2pftl.core.utils.csv_cells import format_csv_rows
 
 MAX_OTHER_KINDS = 5  # in the error message; the list has all of them
 
@@ -43,14 +41,11 @@ def format_fault_list(faults: Sequence[Fault]) -> bytes:
 
     Never put the result in a report.
     """
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(("code", "problem", "where", "file", "other_file"))
+    rows: list[Sequence[object]] = [("code", "problem", "where", "file", "other_file")]
     for fault in faults:
         paths = [os.path.abspath(path) if path else "" for path in (fault.file, fault.other_file)]
-        row = (fault.error.code, fault.error.problem, fault.error.where, *paths)
-        writer.writerow(map(escape_formula, row))
-    return os.fsencode(text.getvalue())
+        rows.append((fault.error.code, fault.error.problem, fault.error.where, *paths))
+    return os.fsencode(format_csv_rows(rows))
 
 
 def summarize_faults(faults: Sequence[Fault], list_file: Path | None = None) -> DataError:

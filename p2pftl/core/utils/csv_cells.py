@@ -6,7 +6,10 @@ the split, keep each cell as it was given.
 
 from __future__ import annotations
 
+import csv
+import io
 import re
+from collections.abc import Iterable
 
 # Text that already looks escaped is escaped again, so that `unescape_formula` is exact.
 _FORMULA_START = re.compile(r"'*[=+\-@\t\r]")
@@ -22,6 +25,18 @@ def escape_formula(cell: object) -> object:
     if _FORMULA_START.match(text) and not _SIGNED_NUMBER.fullmatch(text):
         return f"'{text}"
     return cell
+
+
+def format_csv_rows(rows: Iterable[Iterable[object]]) -> str:
+    """Return rows as CSV text with formulas escaped. Each row ends with a line feed."""
+    lines = []
+    for row in rows:
+        # Before Python 3.13, a cell with a carriage return is quoted only if lines end with one.
+        # Without quotes, the rest of that cell would begin a row, and could be a formula.
+        line = io.StringIO()
+        csv.writer(line, lineterminator="\r\n").writerow(map(escape_formula, row))
+        lines.append(line.getvalue().removesuffix("\r\n") + "\n")
+    return "".join(lines)
 
 
 def unescape_formula(cell: str) -> str:

@@ -6,13 +6,11 @@ The macro `table` of report/templates/macros.html writes it as HTML, and
 
 from __future__ import annotations
 
-import csv
-import io
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from p2pftl.core.utils.csv_cells import escape_formula
+from p2pftl.core.utils.csv_cells import format_csv_rows
 from p2pftl.reporting.results.formatting import NO_VALUE, format_metric
 
 _LATEX_ESCAPES = str.maketrans(
@@ -81,11 +79,7 @@ class Table:
 
     def to_csv(self) -> str:
         """Return the table as CSV text, without its caption and with formulas escaped."""
-        text = io.StringIO()
-        csv.writer(text, lineterminator="\n").writerows(
-            map(_format_csv_cell, row) for row in (self.titles, *self.rows)
-        )
-        return text.getvalue()
+        return format_csv_rows(map(_format_csv_cell, row) for row in (self.titles, *self.rows))
 
     def to_markdown(self) -> str:
         """Return the table in GitHub's Markdown, below its caption."""
@@ -119,7 +113,7 @@ class Table:
 
 
 def _format_csv_cell(value: object) -> object:
-    return f"{value:.12g}" if isinstance(value, float) else escape_formula(value)
+    return f"{value:.12g}" if isinstance(value, float) else value
 
 
 def _make_cell(value: object) -> Cell:
