@@ -4,7 +4,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 # Unless PYTHON is given, an existing environment keeps its Python.
 PYTHON ?= $(shell test -x $(BIN)/python && echo $(BIN)/python || echo python3)
-CHECK_PYTHON := .ci/check_python.py --goals '$(or $(MAKECMDGOALS),setup)'
+GOALS := $(or $(MAKECMDGOALS),setup)
+CHECK_PYTHON := .ci/check_python.py --goals '$(GOALS)'
 READY := $(VENV)/ready
 DEV := $(VENV)/dev-ready
 # uv installs faster than pip, and is used if it is present. `TORCH=default UV=` chooses pip.
@@ -24,9 +25,9 @@ export OMP_NUM_THREADS ?= 1
 
 setup: $(DEV)
 
-$(DEV) $(VENV)/hospital-ready: CHECK_PYTHON += --compiler
+# Every target but `run` installs the extra `data`, which needs a compiler on the newest Python.
 check-python:
-	@$(PYTHON) $(CHECK_PYTHON) --venv $(VENV)
+	@$(PYTHON) $(CHECK_PYTHON) --venv $(VENV) $(if $(filter-out run clean check-python,$(GOALS)),--compiler)
 
 $(READY): pyproject.toml constraints.txt | check-python
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)

@@ -95,8 +95,8 @@ def test_environment_keeps_its_python_and_another_stated_python_is_refused(clone
 def test_python_without_wheel_of_pyjpegls_needs_a_compiler_only_for_extras(clone: Path) -> None:
     imitate_python(clone / "bin/python3", 14, 'import os; os.environ["CXX"] = "missing"')
     assert make(clone, "check-python").returncode == 0
-    for target in ("test", "demo-hospital"):
-        assert f"make {target} PYTHON=python3.13\n" in make(clone, target).stderr
+    for goals in ("test", "run test", "demo-hospital"):
+        assert f"make {goals} PYTHON=python3.13\n" in make(clone, *goals.split()).stderr
     assert not (clone / ".venv").exists()
 
 
