@@ -38,13 +38,21 @@ def test_healthy():
     pass
 """
 DEAF_TEST = """
-import signal, threading
+import itertools
 import pytest
 
 @pytest.mark.timeout(1, func_only=True)
 def test_deaf():
-    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    threading.Event().wait()
+    sum(itertools.repeat(0))  # holds the interpreter lock
+"""
+STUCK_THREAD = """
+import threading
+from concurrent.futures import ThreadPoolExecutor
+import pytest
+
+@pytest.mark.timeout(1, func_only=True)
+def test_thread():
+    ThreadPoolExecutor().submit(threading.Event().wait).result()
 """
 STUCK_CLEANUP = """
 import threading
@@ -64,12 +72,12 @@ def test_stuck_twice(server):
 """
 
 
-def run_pytest(folder: Path, tests: str) -> subprocess.CompletedProcess[str]:
-    """Run tests in a worker of pytest-xdist, with the plugin for time limits."""
+def run_pytest(folder: Path, tests: str, workers: int = 1) -> subprocess.CompletedProcess[str]:
+    """Run tests in workers of pytest-xdist, if any, with the plugin for time limits."""
     file = folder / "test_stuck.py"
     file.write_text(tests)
     plugins = ["-pxdist.plugin", "-ppytest_timeout", "-ptests.support.time_limit"]
-    options = ["--disable-plugin-autoload", "-n1", f"--junit-xml={folder / 'results.xml'}"]
+    options = ["--disable-plugin-autoload", f"-n{workers}", f"--junit-xml={folder / 'results.xml'}"]
     command = [sys.executable, "-m", "pytest", *plugins, *options, f"--rootdir={folder}", file]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
 
@@ -84,15 +92,22 @@ def test_stuck_tests_fail_with_what_they_waited_for_and_later_tests_run(tmp_path
 
 
 @pytest.mark.slow
-def test_stuck_test_that_ignores_signals_ends_its_worker_with_a_traceback(tmp_path: Path) -> None:
+def test_stuck_test_in_native_code_ends_its_worker_with_a_traceback(tmp_path: Path) -> None:
     result = run_pytest(tmp_path, DEAF_TEST)
     assert result.returncode == 1
-    assert "line 8 in test_deaf" in result.stderr
+    assert "line 7 in test_deaf" in result.stderr
 
 
 @pytest.mark.slow
 def test_stuck_cleanup_and_teardown_of_a_stuck_test_are_interrupted_too(tmp_path: Path) -> None:
     assert "1 failed, 1 error" in run_pytest(tmp_path, STUCK_CLEANUP).stdout
+
+
+@pytest.mark.slow
+def test_thread_of_a_stuck_test_does_not_keep_pytest_from_exiting(tmp_path: Path) -> None:
+    result = run_pytest(tmp_path, STUCK_THREAD, workers=0)
+    assert result.returncode == 1
+    assert "1 failed" in result.stdout
 
 
 def test_quick_test_has_a_limit_of_two_minutes(pytestconfig: pytest.Config) -> None:

@@ -35,14 +35,17 @@ class Watchdog:
 
     def __init__(self, item: pytest.Item, seconds: float) -> None:
         self.seconds = seconds
-        self._item = item
+        self._config = item.config
         self._cancelled = threading.Event()
         self._thread = threading.Thread(target=self._watch, daemon=True)
         signal.signal(INTERRUPT, self._fail)
         self._thread.start()
+        # Neither the thread nor the handler runs while native code holds the interpreter lock.
+        _exit_later(item.config, seconds + INTERRUPTS * CLEANUP_SECONDS)
 
     def cancel(self) -> None:
         """Stop watching."""
+        faulthandler.cancel_dump_traceback_later()
         self._cancelled.set()
         self._thread.join()
 
@@ -53,18 +56,12 @@ class Watchdog:
                 return
             signal.pthread_kill(threading.main_thread().ident, INTERRUPT)
             pause = CLEANUP_SECONDS
-        if self._cancelled.wait(pause):
-            return
-        # Python runs no signal handler while the main thread is stuck in native code.
-        self._item.config.pluginmanager.getplugin("capturemanager").suspend_global_capture()
-        print(f"\n{self._item.nodeid} is stuck, and cannot be interrupted", file=sys.__stderr__)
-        faulthandler.dump_traceback(sys.__stderr__)
-        os._exit(1)
 
     def _fail(self, number: int, frame: FrameType | None) -> None:
         __tracebackhide__ = True
         if self._cancelled.is_set():
             return
+        self._config.stash[_WAS_STUCK] = True
         summary = (
             f"the test is stuck: it has not ended within {self.seconds:g} s\n"
             "on a very slow machine, raise the limit: make test TESTS=--timeout=600"
@@ -74,6 +71,25 @@ class Watchdog:
 
 
 _WATCHDOG = pytest.StashKey[Watchdog]()
+_STDERR = pytest.StashKey[int]()
+_WAS_STUCK = pytest.StashKey[bool]()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Keep the real standard error, which pytest redirects during a test."""
+    config.stash[_STDERR] = os.dup(2)
+
+
+def pytest_unconfigure(config: pytest.Config) -> None:
+    """Do not wait for ever at exit for a thread that a stuck test has left behind."""
+    if config.stash.get(_WAS_STUCK, False):
+        _exit_later(config, CLEANUP_SECONDS)
+
+
+def _exit_later(config: pytest.Config, seconds: float) -> None:
+    """Print the tracebacks of all threads after `seconds`, and exit with code 1."""
+    if not is_debugging():
+        faulthandler.dump_traceback_later(seconds, exit=True, file=config.stash[_STDERR])
 
 
 @pytest.hookimpl
