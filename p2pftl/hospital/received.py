@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing
@@ -205,9 +206,10 @@ class PacsTwinFactory:
             batch_patients = self.site.config.limits.batch_patients
         elif scenario.sends_statistics_once and scenario.secure_aggregation:
             batch_patients = 1  # a sum without noise needs no seal, but waits for a pull too
+        store = self.site.open_store()
         twin.device_link = LiveScannerLink(
             name,
-            self.site.open_store(),
+            store,
             read,
             1 if is_private else scenario.live.new_studies or 1,
             by_mask=scenario.data.source.has_masks,
@@ -215,6 +217,8 @@ class PacsTwinFactory:
             is_private=is_private,
             batch_patients=batch_patients,
         )
+        # A twin has no `close`: it lives as long as its actor, or until a new one replaces it.
+        weakref.finalize(twin.device_link, store.close)
         return twin
 
     def _make_factory(self, name: str, shard: Shard) -> ParticipantFactory:
