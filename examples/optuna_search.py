@@ -15,9 +15,13 @@ def objective(trial):
     return scores.groupby("twin").value.last().mean()  # never test scores: they judge the winner
 
 
-study = optuna.create_study(
-    study_name="search", storage="sqlite:///search.db", direction="maximize", load_if_exists=True
-)
-done = study.get_trials(states=[optuna.trial.TrialState.COMPLETE])
-study.optimize(objective, n_trials=int(sys.argv[2]) - len(done))
-print(f"best: runs/search/{study.best_trial.number}", study.best_params)
+storage = optuna.storages.RDBStorage("sqlite:///search.db")
+try:
+    study = optuna.create_study(
+        study_name="search", storage=storage, direction="maximize", load_if_exists=True
+    )
+    done = study.get_trials(states=[optuna.trial.TrialState.COMPLETE])
+    study.optimize(objective, n_trials=int(sys.argv[2]) - len(done))
+    print(f"best: runs/search/{study.best_trial.number}", study.best_params)
+finally:
+    storage.engine.dispose()  # closes the database

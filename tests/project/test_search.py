@@ -23,8 +23,6 @@ SCENARIO = {
 }
 
 
-# Optuna leaves its database to the garbage collector
-@pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
 @pytest.mark.slow
 def test_optuna_search_resumes_after_interrupt_and_selects_by_validation_score(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -47,13 +45,16 @@ def test_optuna_search_resumes_after_interrupt_and_selects_by_validation_score(
     with pytest.raises(KeyboardInterrupt):
         runpy.run_path(str(SCRIPT))
     runpy.run_path(str(SCRIPT))
-    study = runpy.run_path(str(SCRIPT))["study"]  # nothing is left to do
+    script = runpy.run_path(str(SCRIPT))  # nothing is left to do
+    trials = script["study"].trials
+    best = script["study"].best_trial
+    script["storage"].engine.dispose()
 
     assert started == [f"runs/search/{number}" for number in range(3)]
-    for trial in (study.trials[0], study.trials[2]):
+    for trial in (trials[0], trials[2]):
         folder = tmp_path / started[trial.number]
         training = yaml.safe_load((folder / "scenario.yaml").read_text())["training"]
         assert trial.params == {"lr": training["lr"], "momentum": training["momentum"]}
         validation = average_validation_scores(p2pftl.open(folder).summary, "balanced_accuracy")
         assert trial.value == pytest.approx(validation)
-    assert f"best: {started[study.best_trial.number]} " in capsys.readouterr().out
+    assert f"best: {started[best.number]} " in capsys.readouterr().out
