@@ -11,7 +11,6 @@ Opacus imports torch, which takes seconds, so it is imported when the first epsi
 from __future__ import annotations
 
 import math
-import warnings
 from functools import cache, lru_cache
 from importlib import import_module
 from typing import Any
@@ -55,12 +54,13 @@ def _bound_epsilon(
     if not steps:
         return 0.0
     divergences = steps * _compute_divergences(sampling_rate, noise_multiplier, orders)
-    with warnings.catch_warnings():
-        # The bound holds for every order, also if one beyond ours would give a tighter one.
-        warnings.filterwarnings("ignore", "Optimal order is the", UserWarning)
-        epsilon, _ = import_opacus("rdp").get_privacy_spent(
-            orders=orders, rdp=divergences, delta=delta
-        )
+    if not np.isfinite(divergences).any():
+        return math.inf
+    # Opacus warns if the first or last order is the best, although the bound holds for every order.
+    # A filter for that warning would not be thread-safe, so both ends get an order that never wins.
+    epsilon, _ = import_opacus("rdp").get_privacy_spent(
+        orders=[orders[0], *orders, orders[-1]], rdp=[math.inf, *divergences, math.inf], delta=delta
+    )
     return max(0.0, float(epsilon)) * (1 + ROUNDING_MARGIN)
 
 
