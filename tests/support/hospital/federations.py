@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,6 +20,7 @@ from p2pftl.hospital.site_run import run_site
 from p2pftl.reporting.report.terminal.live import choose_display
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from p2pftl.twin.security.encryption import MessageCipher
+from tests.support.hospital.node_threads import run_in_threads
 from tests.support.hospital.nodes import (
     federate,
     find_free_port,
@@ -112,8 +112,8 @@ def run_federation(sites_folder: Path, names: Sequence[str] = SITES, **changes: 
         outcome = run_site(admission, "local", view=choose_display(quiet=True))
         assert not outcome.degraded, outcome.lines
 
-    with watch_traffic() as traffic, ThreadPoolExecutor(len(names)) as pool:
-        [*pool.map(run_node, names)]
+    with watch_traffic() as traffic:
+        run_in_threads(run_node, names)
     return traffic
 
 

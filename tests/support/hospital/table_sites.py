@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +13,7 @@ from tests.support.hospital.federations import (
     SITES,
     join_and_seal,
 )
+from tests.support.hospital.node_threads import run_in_threads
 from tests.support.hospital.nodes import (
     SCENARIO,
     federate,
@@ -68,5 +68,4 @@ def run_nodes(*homes: Path) -> None:
         admission = validate_and_ask_consent(open_site(home / "site"), file, lambda rows: "")
         run_site(admission, "local", view=choose_display(quiet=True))
 
-    with ThreadPoolExecutor(len(homes)) as pool:
-        [*pool.map(run_node, homes)]
+    run_in_threads(run_node, homes)
