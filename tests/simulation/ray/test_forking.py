@@ -31,13 +31,15 @@ for line in sys.stdin:
     print(eval(line), flush=True)
 """
 DRIVER = """
-import signal
+import select, signal
 from p2pftl.simulation.ray.forking.control import ForkServer
 signal.signal(signal.SIGINT, signal.default_int_handler)
 server = ForkServer()
 try:
     print(server.process.pid, server.address, flush=True)
-    input()
+    # Python would not notice a signal that comes just before a read that blocks.
+    while not select.select([0], [], [], 0.05)[0]:
+        pass
 finally:
     server.stop()
 """
