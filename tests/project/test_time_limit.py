@@ -78,7 +78,9 @@ def run_pytest(folder: Path, tests: str, workers: int = 1) -> subprocess.Complet
     file.write_text(tests)
     plugins = ["-pxdist.plugin", "-ppytest_timeout", "-ptests.support.time_limit"]
     options = ["--disable-plugin-autoload", f"-n{workers}", f"--junit-xml={folder / 'results.xml'}"]
-    command = [sys.executable, "-m", "pytest", *plugins, *options, f"--rootdir={folder}", file]
+    # Without its own temporary folder, pytest would delete those of earlier sessions.
+    folders = [f"--rootdir={folder}", f"--basetemp={folder / 'temporary'}"]
+    command = [sys.executable, "-m", "pytest", *plugins, *options, *folders, file]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
 
 
