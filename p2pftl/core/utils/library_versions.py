@@ -60,7 +60,16 @@ def find_typer_error() -> Any:
 def does_ray_enable_tokens() -> bool:
     """Return whether `ray.init` switches to token authentication if RAY_AUTH_MODE is not set.
 
-    An older Ray starts an open cluster instead. It reads that variable only when it is imported.
+    Only Ray 2.60 does. Other versions keep the mode that they had when they were imported.
     """
+    return _read_ray_version() == (2, 60)
+
+
+def get_default_ray_auth_mode() -> str:
+    """Return the mode that Ray has after its import if RAY_AUTH_MODE is not set."""
+    return "token" if _read_ray_version() >= (2, 61) else "disabled"
+
+
+def _read_ray_version() -> tuple[int, int]:
     major, minor = version("ray").split(".")[:2]
-    return (int(major), int(minor)) >= (2, 60)
+    return int(major), int(minor)

@@ -155,6 +155,16 @@ def test_private_cluster_is_refused_after_users_own_import_of_an_older_ray(
         pass
 
 
+def test_users_own_import_of_a_ray_that_defaults_to_tokens_gets_a_cluster_and_its_login(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(library_versions, "version", lambda name: "2.61.0")
+    monkeypatch.setattr(environment, "_is_in_token_mode", None)
+    monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
+    with environment.use_private_token(tmp_path):
+        assert str(tmp_path) in environment.find_token_command()
+
+
 @pytest.mark.parametrize("needs_token", [True, False])
 def test_users_cluster_is_refused_if_ray_is_in_the_other_mode(
     needs_token: bool, monkeypatch: pytest.MonkeyPatch
