@@ -9,4 +9,4 @@ training: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, epochs: 6, shift: 
 algorithm: {use: "moon:Moon", mu: 1}
 variants:
   fedavg: {algorithm: null}
-  serverless: {method: gossip, algorithm: {use: "moon:Moon", mu: 1}}
+  serverless: {method: gossip}

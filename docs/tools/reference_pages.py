@@ -26,10 +26,9 @@ from p2pftl.cli.main import app
 from p2pftl.core import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.methods import METHODS, identify_method
+from p2pftl.scenario.methods import METHODS
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.schema import build_json_schema
-from p2pftl.scenario.serialize import dump_method
 
 Schema = dict[str, Any]
 BOUNDS = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
@@ -90,8 +89,7 @@ def render_methods() -> str:
         NOTICE,
         f"A [method](../concepts/methods.md) works with every task ({', '.join(TASK_DATA)})"
         " and every option below, except as listed. `p2pftl validate` gives the reason:"
-        " an error, or a warning that the option"
-        " replaces the method or has no effect.",
+        " an error, or a note that the option has no effect.",
         "\n".join(f"| {' | '.join(row)} |" for row in rows),
         f"The options are, each alone and for a classifier: {options}.",
         "`local` and `pooled` send nothing, so options for messages have no effect on them. With"
@@ -110,8 +108,6 @@ def _try_method(method: str, settings: list[str]) -> str:
     except ScenarioError as error:
         if error.code not in CONFLICTS:  # the column itself is wrong
             raise
-        return "conflict"
-    if identify_method(dump_method(scenario)) != method:
         return "conflict"
     if not (scenario.pace.lockstep or scenario.uses_gossip) and scenario.cloud:
         return "conflict"  # the twins wait for the server in every round

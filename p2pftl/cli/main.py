@@ -294,7 +294,6 @@ def plan(
     preview = preview_plan(scenario)
     print_plan(
         preview.planned,
-        method=preview.method,
         packing=preview.packing,
         security=preview.security,
         profiles=preview.profiles,
@@ -441,15 +440,15 @@ def _load_scenario(
     can_stop: bool = True,
 ) -> "Scenario":
     """Load a scenario. Unless `can_stop`, a method adds no early stopping."""
-    from p2pftl.scenario.load import load_for_run
+    from p2pftl.scenario.load import load_scenario
 
     logger.info("loading %s", file)
     changes = [*(settings or ())]
     if seed is not None:
         changes.append(f"seed={seed}")
-    scenario = load_for_run(file, changes, variant=variant, method=method)
-    if "stop" in scenario.head_presets and not can_stop:
-        scenario = load_for_run(file, ["stop=null", *changes], variant=variant, method=method)
+    scenario = load_scenario(file, changes, variant=variant, method=method)
+    if "stop.metric" in scenario.head_presets and not can_stop:
+        scenario = load_scenario(file, ["stop=null", *changes], variant=variant, method=method)
     return scenario
 
 

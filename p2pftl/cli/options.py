@@ -76,7 +76,7 @@ Method = Annotated[
     str | None,
     option(
         metavar="NAME",
-        help="Replace the scenario's method: gossip, fedavg, local, pooled and others.",
+        help="The same as --set method=NAME: gossip, fedavg, local, pooled and others.",
     ),
 ]
 Seed = Annotated[int | None, option(min=0, metavar="N", help="Override the scenario's seed.")]

@@ -1,13 +1,19 @@
-"""Load a scenario file, or raise one clear error with file, line, key and a suggestion."""
+"""Load a scenario file, or raise one clear error with file, line, key and a suggestion.
+
+Settings are layers, and the last layer that sets a key wins:
+
+1. the presets of the method
+2. the file
+3. the overrides: Python keywords or `--set`
+4. the variant. If the user runs one chosen variant, the overrides come after it.
+"""
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import secrets
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, TypeVar
@@ -24,14 +30,14 @@ from p2pftl.scanner.simulator.section import DeviceSection
 from p2pftl.scenario.checks import check_kernel_names, find_conflicts
 from p2pftl.scenario.ignored_settings import list_ignored_settings
 from p2pftl.scenario.methods import (
-    apply_overrides_keeping_method,
-    describe_overridden_method,
-    describe_untrained_method,
-    expand_method,
+    CLOSED_FORM_METHODS,
+    fill_presets,
     find_head_presets,
+    find_method,
+    find_method_conflict,
     is_preset,
     list_optional_presets,
-    list_unequal_settings,
+    list_swapped_policies,
     switch_method,
 )
 from p2pftl.scenario.parsing.error_messages import (
@@ -40,11 +46,15 @@ from p2pftl.scenario.parsing.error_messages import (
     make_scenario_error,
 )
 from p2pftl.scenario.parsing.overrides import (
+    Override,
+    Setting,
     apply_overrides,
     drop_cloud_incidents,
-    merge_variant,
+    get_value,
+    list_settings,
+    make_setting,
+    parse_override,
     remove_value,
-    select_overrides,
     set_value,
     split_variants,
 )
@@ -54,11 +64,10 @@ from p2pftl.scenario.parsing.validation import (
     parse_dataclass,
     refers_to_file_or_folder,
 )
-from p2pftl.scenario.parsing.yaml_text import Document, read_document
+from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, read_document
 from p2pftl.scenario.pretraining import adapt_data_settings_to_model, choose_default_embeddings
 from p2pftl.scenario.removed_keys import drop_removed_keys
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.serialize import dump_method
 from p2pftl.scenario.source_task import find_source_conflicts, prepare_source_scenario
 
 __all__ = ["load_kernels", "load_scenario", "load_source_task"]
@@ -68,21 +77,21 @@ T = TypeVar("T")
 BASE = ""  # stands for the scenario itself among the names of its variants
 MAX_VARIANTS = 1000
 MAX_NAME_LENGTH = 64
-COMPARISON_OVERRIDE = re.compile(r"\s*(name|seed|seeds|tune|variants)\b")
+COMPARISON_KEYS = ("name", "seed", "seeds", "tune", "variants")
 DATA_PATTERN = re.compile(r"\$(P2PFTL_DATA|\{P2PFTL_DATA\})(/+|$)")
 VARIABLE_PATTERN = re.compile(r"\$\{\w+\}|^\$\w+(/|$)")
 
 
 def load_scenario(
     path: Path,
-    overrides: Sequence[str] = (),
+    overrides: Sequence[Override] = (),
     *,
     variant: str | None = None,
     method: str | None = None,
     skip_source_task: bool = False,
     document: Document | None = None,
 ) -> Scenario:
-    """Load and validate a scenario file.
+    """Load and validate a scenario file for a single run.
 
     All variants are validated, but `overrides` need to suit only the chosen one. Relative paths are
     resolved against the scenario's folder, or against the working folder if the file exists only
@@ -91,170 +100,215 @@ def load_scenario(
     Args:
         overrides: changes such as "training.lr=0.1", applied after those of the variant
         variant: name of the variant to return, None for the scenario itself
-        method: name of a method to use instead of the scenario's method (see `switch_method`)
+        method: name of a method, which is the same as an override of the key `method`
         skip_source_task: do not load and check the source task of the scenario
         document: parsed content to use instead of reading `path`, which then need not exist
 
     Raises:
         ScenarioError: E101 to E135
         TopologyError: E2xx
-        UsageError: E613 if both a variant and a method are given
+        UsageError: E613 if `method` and an override name different methods
     """
+    settings = [parse_override(override) for override in overrides]
     if method is not None:
-        if variant is not None:
-            problem = "a variant and a method are both given"
-            raise UsageError(codes.INVALID_OPTIONS, problem, fix="keep one of them")
-        base, _ = split_variants(apply_overrides(document or read_document(path), overrides))
-        # `method=NAME` changes the file's method, from which the scenario is then switched.
-        overrides = [text for text in overrides if text.partition("=")[0].strip() != "method"]
-        changes = Document({"method": method}, {(): f"method {method}"}, {})
-        switched = _apply_variant(base, changes, overrides, is_chosen=True)
-        return _check_variant(switched, path, "method", method, skip_source_task=skip_source_task)
-    scenario, variants = load_with_variants(
-        path,
-        overrides,
-        variant=variant,
-        running=[variant or BASE],
-        skip_source_task=skip_source_task,
-        document=document,
-    )
-    if variant is None:
-        return scenario
-    if variant not in variants:
-        fix = suggest_name(variant, variants) if variants else "the scenario has no variants"
-        problem = f"there is no variant {variant}"
-        raise ScenarioError(codes.UNKNOWN_KEY, problem, where=str(path), fix=fix)
-    return variants[variant]
+        for setting in settings:
+            if setting.path == ("method",) and setting.new.value != method:
+                problem = f"the method {method} is given too"
+                raise UsageError(
+                    codes.INVALID_OPTIONS, problem, where=setting.place, fix="keep one"
+                )
+        settings.append(make_setting("method", method, f"method {method}"))
+    file = ScenarioLayers(path, settings, document=document, skip_source_task=skip_source_task)
+    if variant is not None:
+        return file.load_chosen_variant(variant)
+    if file.new_method is not None:  # the file's variants were written for another method
+        return file.load([file.overrides], file.new_method, kind="method")
+    return file.load_with_variants(running=[BASE])[0]
 
 
-def load_with_variants(
-    path: Path,
-    overrides: Sequence[str] = (),
-    *,
-    variant: str | None = None,
-    running: Collection[str] | None = None,
-    skip_source_task: bool = False,
-    document: Document | None = None,
-) -> tuple[Scenario, dict[str, Scenario]]:
-    """Load and validate a scenario file, and return the scenario and its variants by name.
+class ScenarioLayers:
+    """A scenario file with its overrides, from which the scenario and its variants are loaded.
 
-    See `load_scenario` for arguments and errors. If a variant sets a section to null, overrides
-    inside that section are skipped for the variant, unless it is the chosen `variant`.
+    See `load_scenario` for the arguments and errors.
 
-    Args:
-        running: names of the variants that will run, by default all. Any other name stands for the
-            scenario itself. If the overrides do not suit a variant that does not run, it is left
-            out. The scenario itself is then returned without them.
+    Attributes:
+        overrides: the overrides, except those that edit the variants
+        variants: the settings of each variant, by name
     """
-    document = document or read_document(path)
-    changed = _VariantLoader(path, document, overrides, variant, skip_source_task)
-    kept = [text for text in overrides if COMPARISON_OVERRIDE.match(text)]
-    written = _VariantLoader(path, document, kept, variant, skip_source_task)
-    names = [BASE, *changed.changes]
-    needed = names if running is None else [name if name in names else BASE for name in running]
-    loaded = {}
-    for name in names:
-        try:
-            loaded[name] = changed.load(name)
-        except P2pftlError:
-            if name in needed or written.has_own_error(name):
-                raise
-    scenario = loaded.pop(BASE, None) or written.load(BASE)
-    files = scenario.files.union(*(one.files for one in loaded.values()))
-    # A run saves this scenario with the overrides applied, and must be able to load it again.
-    variants = {name: scenario.variants[name] for name in loaded}
-    return replace(scenario, files=files, variants=variants), loaded
-
-
-class _VariantLoader:
-    """Loads a scenario and its variants one by one, with the same overrides."""
 
     def __init__(
         self,
         path: Path,
-        document: Document,
-        overrides: Sequence[str],
-        chosen: str | None,
-        skip_source_task: bool,
+        overrides: Sequence[Override] = (),
+        *,
+        document: Document | None = None,
+        skip_source_task: bool = False,
     ) -> None:
-        self._path = path
-        self._overrides = overrides
-        self._chosen = chosen
+        settings = [parse_override(override) for override in overrides]
+        edits = [setting for setting in settings if setting.path[0] == "variants"]
+        self.path = path
+        self.overrides = [setting for setting in settings if setting.path[0] != "variants"]
         self._skip_source_task = skip_source_task
-        self._document = apply_overrides(document, overrides)
-        self._base, self.changes = split_variants(self._document)
-        if len(self.changes) > MAX_VARIANTS:
-            raise ScenarioError(
-                codes.OUT_OF_RANGE,
-                f"the scenario has {len(self.changes):,} variants, but the maximum is"
-                f" {MAX_VARIANTS}",
-                where=self._document.get_file_location(("variants",)),
-                fix="divide them among several scenarios",
-            )
-        for name, changes in self.changes.items():
-            _check_variant_keys(name, changes)
+        self._file = apply_overrides(document or read_document(path), edits)
+        self.variants = _read_variants(self._file)
 
-    def load(self, name: str) -> Scenario:
-        """Load and validate a variant, or the scenario itself for `BASE`."""
-        skip = self._skip_source_task
-        if name == BASE:
-            return _check_scenario(self._document, self._path, skip_source_task=skip)
-        document = _apply_variant(
-            self._base, self.changes[name], self._overrides, is_chosen=name == self._chosen
-        )
-        return _check_variant(document, self._path, "variant", name, skip_source_task=skip)
+    @property
+    def new_method(self) -> str | None:
+        """The method that the overrides name, or None if they keep the method of the file."""
+        name = _find_method_setting(self.overrides)
+        return None if name == self._file.value.get("method") else name
 
-    def has_own_error(self, name: str) -> bool:
-        """Return whether a variant is invalid, and not merely because the scenario itself is."""
-        return not self._is_valid(name) and (name == BASE or self._is_valid(BASE))
+    def is_stated(self, key: str, *later: Sequence[Setting]) -> bool:
+        """Return whether the file, the overrides or a later layer set a top-level key."""
+        paths = [setting.path for layer in (self.overrides, *later) for setting in layer]
+        return key in self._file.value or any(path[0] == key for path in paths)
 
-    def _is_valid(self, name: str) -> bool:
+    def load(
+        self, layers: Sequence[Sequence[Setting]], name: str = BASE, kind: str = "variant"
+    ) -> Scenario:
+        """Load and validate the scenario that results from the file and the layers above it.
+
+        Args:
+            name: the suffix of the scenario's name. With it, the scenario has no variants or seeds.
+            kind: the word that precedes `name` in an error
+        """
         try:
-            self.load(name)
+            document, removed = _merge_layers(self._file, layers)
+            scenario = _check_scenario(document, self.path, name, self._skip_source_task)
+        except P2pftlError as error:
+            if name == BASE or error.where == f"{kind} {name}":
+                raise
+            problem = f"{kind} {name}: {error.problem}"
+            raise type(error)(error.code, problem, where=error.where, fix=error.fix) from None
+        notes = [f"{key} is left out, because it is a setting of another method" for key in removed]
+        return replace(scenario, load_notes=tuple(notes))
+
+    def load_chosen_variant(self, name: str) -> Scenario:
+        """Load the one variant that the user runs. The overrides come last."""
+        if name not in self.variants:
+            fix = "the scenario has no variants"
+            if self.variants:
+                fix = suggest_name(name, self.variants)
+            problem = f"there is no variant {name}"
+            raise ScenarioError(codes.UNKNOWN_KEY, problem, where=str(self.path), fix=fix)
+        self.load_with_variants(running=())
+        return self.load([self.variants[name], self.overrides], name)
+
+    def load_with_variants(
+        self, running: Collection[str], last: Sequence[Setting] = ()
+    ) -> tuple[Scenario, dict[str, Scenario]]:
+        """Load the scenario and its variants by name. Each variant comes after the overrides.
+
+        Args:
+            running: names of the variants that will run, with `BASE` for the scenario itself. If
+                the overrides do not suit a variant that does not run, it is left out. The scenario
+                itself is then returned without them.
+            last: settings that come after every variant
+        """
+        plain = [setting for setting in self.overrides if setting.path[0] in COMPARISON_KEYS]
+        loaded = {}
+        for name, changes in {BASE: [], **self.variants}.items():
+            try:
+                loaded[name] = self.load([self.overrides, changes, last], name)
+            except P2pftlError:
+                if name in running:
+                    raise
+                # Some files are complete only with the overrides, or with a variant.
+                if not self._is_valid([plain, changes]) and self._is_valid([plain]):
+                    raise
+        scenario = loaded.pop(BASE, None) or self._load_without_overrides(plain)
+        files = scenario.files.union(*(one.files for one in loaded.values()))
+        # A run saves this scenario with the overrides applied, and must be able to load it again.
+        variants = {name: scenario.variants[name] for name in loaded}
+        return replace(scenario, files=files, variants=variants), loaded
+
+    def _load_without_overrides(self, plain: Sequence[Setting]) -> Scenario:
+        return self.load([plain if self._is_valid([plain]) else self.overrides])
+
+    def _is_valid(self, layers: Sequence[Sequence[Setting]]) -> bool:
+        try:
+            self.load(layers)
         except P2pftlError:
             return False
         return True
 
+    def list_replaced_overrides(self, variant: Sequence[Setting]) -> list[Setting]:
+        """Return the overrides whose values a variant of a comparison replaces or removes."""
+        before = apply_overrides(self._file, self.overrides).value
+        after = _merge_layers(self._file, [self.overrides, variant])[0].value
+        return [
+            setting
+            for setting in self.overrides
+            if not _includes(get_value(after, setting.path), get_value(before, setting.path))
+        ]
 
-def load_for_run(
-    path: Path, overrides: Sequence[str], *, variant: str | None, method: str | None
-) -> Scenario:
-    """Load a scenario as `load_scenario` does, and note what else `method` changes in it."""
-    scenario = load_scenario(path, overrides, variant=variant, method=method)
-    if method is not None:
-        with suppress(P2pftlError):  # the settings may be valid only with the new method
-            values = dump_method(scenario)
-            before = dump_method(load_scenario(path, overrides, skip_source_task=True))
-            changes = list_unequal_settings(values, before)
-            if before["algorithm"] and not values["algorithm"]:
-                changes += ("replaces the file's algorithm; --set algorithm=... adds it",)
-            return replace(scenario, load_notes=tuple(f"{method} {one}" for one in changes))
-    return scenario
+
+def _merge_layers(
+    file: Document, layers: Sequence[Sequence[Setting]]
+) -> tuple[Document, list[str]]:
+    """Apply the layers to the file in order, and fill in the presets of the last method.
+
+    Returns:
+        The document, and the dotted keys that a change of the method has removed from it.
+    """
+    document = file
+    earlier_methods = []
+    removed = []
+    overridden: set[KeyPath] = set()
+    had_cloud = False
+    for layer in layers:
+        had_cloud |= fill_presets(document, (), keeps_rounds=True).value.get("cloud") is not None
+        if (name := _find_method_setting(layer)) is not None:
+            earlier_methods.append(document.value.get("method"))
+            document, keys = switch_method(document, name, overridden)
+            removed += keys
+        document = apply_overrides(document, layer)
+        overridden.update(setting.path for setting in layer)
+    earlier = [name for name in earlier_methods if name]
+    document = fill_presets(document, earlier, keeps_rounds=("rounds",) in overridden)
+    return drop_cloud_incidents(document) if had_cloud else document, removed
+
+
+def _find_method_setting(layer: Sequence[Setting]) -> str | None:
+    """Return the method that a layer names, or raise E126 if there is no such method."""
+    name = None
+    for setting in layer:
+        if setting.path == ("method",) and (name := setting.new.value) is not None:
+            find_method(name, setting.new.get_file_location(()))
+    return name
+
+
+def _includes(value: object, part: object) -> bool:
+    """Return whether a document's value equals `part`, apart from further keys of a mapping."""
+    if isinstance(value, dict) and isinstance(part, dict):
+        return all(_includes(value.get(key), entry) for key, entry in part.items())
+    if isinstance(value, dict):
+        return part is not None and value.get("use") == part
+    return value == part
 
 
 def list_setting_findings(scenario: Scenario) -> list[Finding]:
     """Return a finding for each setting that the method ignores, changes or clashes with."""
-    values = dump_method(scenario)
     notes = [
         f"the method's default for {key} is left out, to avoid this conflict: {reason}"
         for key, reason in scenario.dropped_presets
     ]
-    notes.append(describe_untrained_method(values) or _describe_head_presets(scenario))
+    if scenario.head_presets:
+        notes.append(f"{scenario.method} {describe_head_presets(scenario.head_presets)}")
+    has_swapped_head = list_swapped_policies(scenario).get("knowledge") == "lda"
+    if has_swapped_head and scenario.method not in (None, *CLOSED_FORM_METHODS):
+        notes.append(
+            f"{scenario.method} does not train the head, because knowledge: lda computes it in"
+            " closed form; set knowledge: null to train it"
+        )
     notes += [*list_ignored_settings(scenario), *scenario.load_notes]
-    overridden = Finding(codes.SETTING_NOTE, Level.WARNING, describe_overridden_method(values))
-    return sort_findings(
-        [overridden, *(Finding(codes.SETTING_NOTE, Level.NOTE, note) for note in notes)]
-    )
+    return sort_findings([Finding(codes.SETTING_NOTE, Level.NOTE, note) for note in notes])
 
 
-def _describe_head_presets(scenario: Scenario) -> str:
-    presets = ", ".join(
-        f"{key}: {json.dumps(value)}" for key, value in scenario.head_presets.items()
-    )
-    return presets and (
-        f"{scenario.method} trains the head that gossip_lda computes in closed form, so it uses"
-        f" {presets}; --set overrides this"
-    )
+def describe_head_presets(presets: Mapping[str, object]) -> str:
+    """Describe, without a subject, how a method trains the head in a `gossip_lda` scenario."""
+    values = ", ".join(f"{key} {value}" for key, value in presets.items())
+    return f"trains the head that gossip_lda computes in closed form, with {values}"
 
 
 def load_source_task(scenario: Scenario) -> Scenario:
@@ -318,69 +372,44 @@ def _parse_part(form: type[T], document: Document) -> T:
     return part
 
 
-def _check_variant_keys(name: str, changes: Document) -> None:
-    """Raise unless a variant is a mapping of keys that a variant may change."""
-    if not isinstance(changes.value, dict):
+def _read_variants(document: Document) -> dict[str, list[Setting]]:
+    """Return the settings of each variant, or raise if a variant may not change one of them."""
+    variants = split_variants(document)
+    if len(variants) > MAX_VARIANTS:
         raise ScenarioError(
-            codes.WRONG_TYPE,
-            f"variants.{name} must be a mapping of keys to change",
-            where=changes.get_file_location(()),
-            fix=f"write {name}: {{rounds: 5}}",
+            codes.OUT_OF_RANGE,
+            f"the scenario has {len(variants):,} variants, but the maximum is {MAX_VARIANTS}",
+            where=document.get_file_location(("variants",)),
+            fix="divide them among several scenarios",
         )
-    for key in ("variants", "seeds", "version"):
-        if key in changes.value:
+    for name, changes in variants.items():
+        if not isinstance(changes.value, dict):
             raise ScenarioError(
-                codes.UNKNOWN_KEY,
-                f"variants.{name}.{key}: a variant cannot change this key",
-                where=changes.get_file_location((key,), key=True),
-                fix="remove it",
+                codes.WRONG_TYPE,
+                f"variants.{name} must be a mapping of keys to change",
+                where=changes.get_file_location(()),
+                fix=f"write {name}: {{rounds: 5}}",
             )
-
-
-def _apply_variant(
-    document: Document, changes: Document, overrides: Sequence[str], *, is_chosen: bool
-) -> Document:
-    """Apply a variant's changes to a document, followed by the command-line overrides.
-
-    The chosen variant gets all overrides. Other variants skip any override that would change the
-    method they name or re-enable a section they disable.
-    """
-    had_cloud = expand_method(document).value.get("cloud") is not None
-    method = changes.value.get("method")
-    apply = apply_overrides if is_chosen or method is None else apply_overrides_keeping_method
-    overrides = overrides if is_chosen else select_overrides(overrides, changes)
-
-    def apply_changes(base: Document) -> Document:
-        return expand_method(apply(merge_variant(base, changes), overrides))
-
-    if method is None:
-        changed = apply_changes(document)
-    else:
-        place = changes.get_file_location(("method",))
-        changed = switch_method(document, method, place, apply_changes)
-    return drop_cloud_incidents(changed) if had_cloud else changed
-
-
-def _check_variant(
-    document: Document, path: Path, kind: str, name: str, *, skip_source_task: bool
-) -> Scenario:
-    try:
-        return _check_scenario(document, path, suffix=f"-{name}", skip_source_task=skip_source_task)
-    except P2pftlError as error:
-        raise type(error)(
-            error.code, f"{kind} {name}: {error.problem}", where=error.where, fix=error.fix
-        ) from None
+        for key in ("variants", "seeds", "tune", "version"):
+            if key in changes.value:
+                raise ScenarioError(
+                    codes.UNKNOWN_KEY,
+                    f"variants.{name}.{key}: a variant cannot change this key",
+                    where=changes.get_file_location((key,), key=True),
+                    fix="remove it",
+                )
+    return {name: list(list_settings(changes)) for name, changes in variants.items()}
 
 
 def _check_scenario(
-    document: Document, path: Path, suffix: str = "", *, skip_source_task: bool
+    document: Document, path: Path, suffix: str, skip_source_task: bool
 ) -> Scenario:
     """Build and validate a scenario from parsed YAML. `suffix` is added to its name."""
-    document = drop_removed_keys(expand_method(expand_data_paths(document)))
+    document = drop_removed_keys(expand_data_paths(document))
     value = {"name": _derive_name(path), **document.value}
     if suffix:
         value = {key: part for key, part in value.items() if key not in ("variants", "seeds")}
-        value["name"] = f"{value['name']}{suffix}"[:MAX_NAME_LENGTH]
+        value["name"] = f"{value['name']}-{suffix}"[:MAX_NAME_LENGTH]
     seed_chosen = value.get("seed") is None
     if seed_chosen:
         value["seed"] = secrets.randbelow(2**31)
@@ -418,7 +447,8 @@ def _create_scenario(document: Document, folder: Path) -> tuple[Scenario, Confli
     data = document.value["data"]
     scenario = adapt_data_settings_to_model(scenario, data if isinstance(data, dict) else {})
     scenario = choose_default_embeddings(scenario, document.value)
-    return scenario, next(find_conflicts(scenario, document.value), None)
+    conflict = find_method_conflict(scenario)
+    return scenario, conflict or next(find_conflicts(scenario, document.value), None)
 
 
 def _point_at_written_key(conflict: Conflict, document: Document) -> Conflict:

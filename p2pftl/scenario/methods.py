@@ -2,41 +2,13 @@
 
 The twins know nothing about "FedAvg" or "gossip". They follow independent policies: whom to send to
 (`partners`), whether there is a server (`cloud`), how to merge models (`aggregator`), and so on.
-Users, however, choose and compare methods by name. This module translates in both directions.
+A method's name stands for *presets*: values for the keys on which the user is silent.
 
-Terms:
-
-- A *preset* is a value that a method fills in when the user has not set the key.
-- A method's *keys* are the presets that make up the algorithm.
-- A method's *conditions* are presets that describe the experiment, such as a frozen backbone. They
-  carry over to the methods that it is compared with, so that the comparison is fair. The
-  closed-form head is an exception: only `local` and `pooled` inherit it.
-- An *optional preset* is one that the method can run without. `load_scenario` drops it if it
-  conflicts with another key, and the command prints a note.
-
-For example, three twins train with this scenario:
-
-    method: gossip_lda
-    topology: {use: ring, twins: 3}
-
-1. `expand_method` adds the keys `partners: all`, `cloud: null` and `exchange: records`, and the
-   conditions `transfer: head` and `knowledge: lda`. Each twin sends its feature statistics to its
-   two neighbours.
-2. `--method fedavg` calls `switch_method`, which removes the three keys and `knowledge: lda`.
-   Expanding again adds `partners: none` and `cloud: fedavg`. The backbone stays frozen. The three
-   twins now train the head until it converges, and communicate only with the server.
-3. Adding `--set partners=all` enables gossip as well as the server. `identify_method` now returns
-   "hybrid", and `describe_overridden_method` warns that the run is no longer FedAvg.
-
-Invariants:
-
-- A preset never overwrites a value that the user wrote, so expanding twice changes nothing.
-  `switch_method`, in contrast, removes the user's values for the keys that make up a method.
-  A variant's own keys and overrides are applied afterwards, so they always win.
-- A method is identified by the effective settings, never by the `method` key.
-- A preset stays recognisable (`is_preset`), and carries the file location of the `method` key. An
-  error about a preset can therefore point at a line that the user wrote.
-- `apply_overrides_keeping_method` never changes the result of `identify_method`.
+- `fill_presets` adds the presets, after all layers of settings (see `p2pftl.scenario.load`).
+- `switch_method` lets a later layer name another method. It removes the earlier keys that
+  configure the old method, such as `cloud: {every: 3}` when `hybrid` becomes `gossip`.
+- `find_method_conflict` refuses keys that make the method another one, such as `partners: all`
+  with `fedavg`. Any other policy may be swapped, and `describe_method` names it.
 
 References:
 
@@ -58,48 +30,72 @@ References:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, suggest_name
+from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.scenario.parsing.error_messages import format_key_path
 from p2pftl.scenario.parsing.overrides import (
-    apply_overrides,
+    get_value,
+    list_settings,
     remove_value,
     set_value,
 )
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath
 
+DEFAULT_METHOD = "gossip"
+CUSTOM_METHOD = "custom"
+"""The name in the results of a scenario without `method` that has a server, or no gossip."""
+
 POLICY_KEYS = ("partners", "cloud", "transfer", "knowledge", "exchange", "aggregator", "algorithm")
-DEFINING_KEYS = (*POLICY_KEYS, "pooled")
-"""Keys that `identify_method` uses to distinguish methods."""
+CLOSED_FORM_METHODS = ("gossip_lda", "local", "pooled")
+
+# The keys in which methods differ, with the policy of a method that has no preset for them.
+_DEFAULT_POLICIES: Mapping[str, object] = {
+    "pooled": False,
+    "partners": "all",
+    "cloud": None,
+    "transfer": "full",
+    "knowledge": None,
+    "exchange": None,
+    "aggregator": "weighted_mean",
+    "algorithm": None,
+    "training.proximal": False,
+    "pace": "synchronous",
+    "mixing": "metropolis",
+    "codec": "dense",
+}
+_LAYOUT_KEYS = ("pooled", "partners", "cloud")  # on or off, they decide who talks to whom
+_DEFINING_KEYS = ("cloud", "knowledge", "exchange", "algorithm", "training.proximal")
+_GOSSIP_ONLY_KEYS = ("exchange", "aggregator")
+_CLOUD_SECTION_KEYS = ("every", "wait", "deadline", "links", "fraction")  # for any strategy
+_OPTIONAL_TRAINING_KEYS = ("steps", "loss", "drift_correction")
+_OFF = (None, False, "none")
+_MISSING = object()
 
 _FEDPROX_MU = 0.01
-_GOSSIP_ONLY_KEYS = ("exchange", "aggregator")
-_EXCLUSIVE_KEYS = {"knowledge", "algorithm"}  # a scenario can have only one of them
-_SHARED_TRAINING_KEYS = ("optimizer", "reset_optimizer", "steps", "loss")
-_OPTIONAL_TRAINING_KEYS = ("steps", "loss", "drift_correction")
-_CLOUD_LINK_KEYS = ("wait", "deadline", "links")
-_CLOSED_FORM_METHODS = ("gossip_lda", "local", "pooled")
-_UNTIL_CONVERGED: dict[KeyPath, object] = {
-    ("rounds",): 200,
-    ("evaluate", "every"): 5,
-    ("stop",): {"metric": "loss", "patience": 3, "min_delta": 0.001},
-}
-_FIXED_ROUNDS = 30  # minimum number of rounds for a head without early stopping
+_HEAD_STEPS = 5
+_HEAD_SGD_RATE = 0.3
+_HEAD_ADAPTIVE_RATE = 0.01
+_HEAD_MAX_ROUNDS = 200
+_HEAD_FIXED_ROUNDS = 30  # without early stopping
+_HEAD_STOP = {"metric": "loss", "patience": 3, "min_delta": 0.001}
+
+
+class DefaultPlace(str):
+    """A location that marks a value as a default, which a preset replaces."""
 
 
 class _PresetPlace(str):
-    """A marker for scenario values that the learning method filled in, rather than the user.
-
-    The marker stays with the value when the document is edited.
-    """
+    """A location that marks a value as a preset. It is the location of the key `method`."""
 
 
 class _HeadPresetPlace(_PresetPlace):
-    """A marker for the presets with which a trained head replaces the closed-form head."""
+    """A location that marks a preset with which a trained head replaces the closed-form head."""
 
 
 @dataclass(frozen=True)
@@ -108,8 +104,9 @@ class Method:
 
     Attributes:
         summary: a short description, with the paper if there is one
-        keys: values of scenario keys that make up the method; policies are given by name
-        conditions: further presets, which carry over to the methods that this one is compared with
+        keys: presets that make up the algorithm; policies are given by name
+        conditions: presets that describe the experiment, such as a frozen backbone. They carry
+            over to the methods that this one is compared with, except for the closed-form head.
     """
 
     summary: str
@@ -117,13 +114,17 @@ class Method:
     conditions: Mapping[str, object] = field(default_factory=dict)
 
     @property
-    def presets(self) -> Mapping[str, object]:
+    def presets(self) -> dict[str, object]:
         """The values of all scenario keys that the method sets."""
         return {**self.keys, **self.conditions}
 
     @property
     def uses_gossip(self) -> bool:
         return bool(self.keys["partners"] != "none")
+
+    def get_policy(self, key: str) -> object:
+        """Return the name of the method's policy for a key, or whether it has a proximal term."""
+        return _name_policy(get_value(self.presets, _split(key), _DEFAULT_POLICIES[key]))
 
 
 def _gossip(summary: str, **keys: object) -> Method:
@@ -152,7 +153,9 @@ METHODS = {
         {"training": {"steps": 5, "loss": "balanced"}},  # so that honest models stay alike
     ),
     "hybrid": _gossip("gossip plus a FedAvg server", cloud="fedavg"),
-    "fedavg": _no_gossip("federated averaging on a server (McMahan 2017)", "fedavg"),
+    "fedavg": _no_gossip(
+        "federated averaging on a server (McMahan 2017)", "fedavg", training={"proximal": 0.0}
+    ),
     "fedprox": _no_gossip(
         "FedAvg with a proximal term (Li 2020)", "fedavg", training={"proximal": _FEDPROX_MU}
     ),
@@ -204,10 +207,84 @@ def find_method(name: object, where: str) -> Method:
     return METHODS[name]
 
 
-def expand_method(document: Document) -> Document:
-    """Fill in the presets of the document's `method`, keeping values that are already set.
+def switch_method(
+    document: Document, name: str, overridden: Collection[KeyPath]
+) -> tuple[Document, list[str]]:
+    """Remove the keys of a document that configure its method, and do not suit the method `name`.
+
+    The data, model, training and link settings stay. So does a policy that the user has swapped,
+    unless the new method is defined by its own policy for that key.
+
+    Args:
+        overridden: the keys that a layer above the file has set. Their policies count as swapped
+            even if they are those of the old method, as with `--set knowledge=lda`.
+
+    Returns:
+        The document, and the dotted keys that were removed from it.
+    """
+    old_name = document.value.get("method") or DEFAULT_METHOD
+    old = find_method(old_name, document.get_file_location(("method",)))
+    paths = list(_list_unsuitable_keys(document.value, old, METHODS[name], overridden))
+    if name in CLOSED_FORM_METHODS and _has_closed_form_head(document.value, old):
+        paths = [path for path in paths if path[0] not in ("knowledge", "exchange")]
+    removed = [format_key_path(path) for path in paths if get_value(document.value, path)]
+    for path in paths:
+        document = remove_value(document, path)
+    return document, removed
+
+
+def _has_closed_form_head(values: Mapping[str, object], method: Method) -> bool:
+    head = (_read_policy(values, key, method) for key in ("knowledge", "exchange"))
+    return tuple(head) == ("lda", "records")
+
+
+def _list_unsuitable_keys(
+    values: Mapping[str, Any], old: Method, new: Method, overridden: Collection[KeyPath]
+) -> Iterator[KeyPath]:
+    """Yield the paths of the keys to remove when the method changes from `old` to `new`."""
+    for key in _DEFAULT_POLICIES:
+        value = get_value(values, _split(key), _MISSING)
+        if value is _MISSING or _suits_method(key, value, old, new, _split(key) in overridden):
+            continue
+        if key == "cloud" and new.keys["cloud"] and isinstance(value, dict):
+            yield from (("cloud", entry) for entry in value if entry not in _CLOUD_SECTION_KEYS)
+        else:
+            yield _split(key)
+    if old.uses_gossip and old.keys["cloud"] and not new.uses_gossip and new.keys["cloud"]:
+        yield ("cloud", "every")  # a hybrid uploads seldom because it also gossips
+    drift = ("training", "drift_correction")
+    if get_value(old.keys, drift) and get_value(values, drift) and not get_value(new.keys, drift):
+        yield drift
+
+
+def _suits_method(key: str, value: object, old: Method, new: Method, is_overridden: bool) -> bool:
+    """Return whether a value that was stated for the method `old` also holds for `new`."""
+    if key in _GOSSIP_ONLY_KEYS and not new.uses_gossip:
+        return False
+    before = old.get_policy(key)
+    after = new.get_policy(key)
+    if isinstance(value, dict) and "use" not in value:  # it configures the method's own policy
+        return after not in _OFF and before in (after, *_OFF)
+    stated = _name_policy(value)
+    if key not in _LAYOUT_KEYS and get_value(new.presets, _split(key), _MISSING) is _MISSING:
+        if key == "transfer":  # a condition of the experiment
+            return True
+    elif (stated in _OFF) != (after in _OFF):
+        return False
+    elif key in _DEFINING_KEYS and before != after:
+        return stated == after
+    return is_overridden or stated != before or stated == after
+
+
+def fill_presets(document: Document, earlier: Sequence[str], *, keeps_rounds: bool) -> Document:
+    """Fill in the presets of the document's `method`, where the document has no value.
 
     A mapping without `use`, such as `cloud: {every: 2}`, configures the method's policy.
+
+    Args:
+        earlier: the methods that this one has replaced, whose conditions it inherits
+        keeps_rounds: whether `rounds` also holds for a head that replaces the closed-form head.
+            The file's rounds do not, because they count the few exchanges of statistics.
 
     Raises:
         ScenarioError: E126 if there is no such method
@@ -216,15 +293,68 @@ def expand_method(document: Document) -> Document:
     if name is None:
         return document
     place = document.get_file_location(("method",))
-    for key, preset in find_method(name, place).presets.items():
-        given = document.value.get(key)
-        if key not in document.value:
-            document = _set_preset(document, (key,), preset, place)
-        elif isinstance(given, dict) and preset is not None:
-            entries = preset if isinstance(preset, dict) else {"use": preset}
-            for entry in entries.keys() - given.keys():
-                document = _set_preset(document, (key, entry), entries[entry], place)
+    document = _fill(document, find_method(name, place).presets, _PresetPlace(place))
+    for other in reversed(earlier):
+        conditions = dict(METHODS[other].conditions)
+        conditions.pop("knowledge", None)
+        if other == "gossip_lda" and name in CLOSED_FORM_METHODS:
+            conditions |= {"knowledge": "lda", "exchange": "records"}
+        document = _fill(document, conditions, _PresetPlace(place))
+    trains_head = (
+        _read_policy(document.value, "transfer", METHODS[name]) == "head"
+        and _read_policy(document.value, "knowledge", METHODS[name]) != "lda"
+    )
+    if "gossip_lda" not in earlier or not trains_head:
+        return document
+    presets = _choose_head_presets(document)
+    rounds = document.value.get("rounds")
+    if not keeps_rounds and isinstance(rounds, int) and rounds < presets["rounds"]:
+        document = remove_value(document, ("rounds",))
+    return _fill(document, presets, _HeadPresetPlace(place))
+
+
+def _choose_head_presets(document: Document) -> dict[str, Any]:
+    """Return the training with which a trained head can compete with a closed-form one.
+
+    Every twin takes the same number of steps, and SGD has no momentum. Otherwise the largest sites
+    overfit their own classes in each round. `p2pftl compare` chooses the loss and the learning
+    rate for the data.
+    """
+    values = document.value
+    optimizer = ("training", "optimizer")
+    training: dict[str, object] = {}
+    if not _is_stated(document, ("training", "epochs")):
+        training["steps"] = _HEAD_STEPS
+    if _is_stated(document, optimizer) and str(get_value(values, optimizer)).lower() != "sgd":
+        training["lr"] = _HEAD_ADAPTIVE_RATE
+    elif get_value(values, ("training", "function")) is None:
+        training |= {"momentum": 0.0, "lr": _HEAD_SGD_RATE}
+        if get_value(values, optimizer) is not None:  # the Python API has another default
+            training["optimizer"] = "sgd"
+    is_private = values.get("privacy") is not None
+    if not is_private:
+        training["loss"] = "balanced"  # equal class priors, like the closed-form head
+    if is_private or values.get("fine_tune") or values.get("stop", _MISSING) is None:
+        return {"training": training, "rounds": _HEAD_FIXED_ROUNDS}
+    schedule = {"rounds": _HEAD_MAX_ROUNDS, "evaluate": {"every": 5}, "stop": _HEAD_STOP}
+    return {"training": training, **schedule}
+
+
+def _fill(document: Document, presets: dict[str, Any], place: str) -> Document:
+    """Return the document with each of the presets for which it has no value."""
+    for path, preset, _ in list_settings(Document(presets, {(): place}, {})):
+        stated = get_value(document.value, path)
+        if isinstance(stated, dict) and preset.value is not None:
+            path = (*path, "use")
+        section = get_value(document.value, path[:-1], {})
+        if isinstance(section, dict) and not _is_stated(document, path):
+            document = set_value(document, path, preset, place)
     return document
+
+
+def _is_stated(document: Document, path: KeyPath) -> bool:
+    is_default = isinstance(document.get_file_location(path), DefaultPlace)
+    return not is_default and get_value(document.value, path, _MISSING) is not _MISSING
 
 
 def is_preset(document: Document, path: KeyPath) -> bool:
@@ -240,319 +370,97 @@ def list_optional_presets(document: Document) -> list[KeyPath]:
 
 
 def find_head_presets(document: Document) -> dict[str, object]:
-    """Return the values that `switch_method` chose for training a head, by dotted key."""
-    return {
-        format_key_path(path): _get_setting(document.value, *path)
+    """Return the values that `fill_presets` chose for training a head, by dotted key."""
+    values = {
+        format_key_path(path): get_value(document.value, path)
         for path, place in document.places.items()
         if isinstance(place, _HeadPresetPlace)
     }
+    return {key: value for key, value in values.items() if not isinstance(value, dict)}
 
 
-def identify_method(values: Mapping[str, object]) -> str:
-    """Infer the name of the federated learning method from a scenario's settings.
+def find_method_conflict(scenario: Any) -> Conflict | None:
+    """Return a conflict if the keys of a `Scenario` describe another method better than its own."""
+    name = scenario.method
+    if name is None:
+        return None
+    policies = _list_policies(scenario)
 
-    The `method` key is ignored, because other keys may override it. If the server strategy belongs
-    to no named method, the strategy's name is returned.
-    """
-    actual = {key: _get_name(values.get(key)) for key in DEFINING_KEYS}
-    gossips = actual["partners"] != "none"
-    if actual["pooled"]:
-        return "pooled"
-    if gossips and actual["cloud"]:
-        return "hybrid"
-    matches = [
-        name
-        for name, method in METHODS.items()
-        if method.uses_gossip == gossips
-        and all(actual[key] == value for key, value in _list_defining_keys(method))
+    def list_differences(other: str) -> list[str]:
+        method = METHODS[other]
+        keys = list(_DEFINING_KEYS)
+        if "aggregator" in method.keys or "aggregator" in METHODS[name].keys:
+            keys.append("aggregator")
+        return [key for key in keys if policies[key] != method.get_policy(key)]
+
+    same_layout = [other for other in METHODS if not _list_layout_changes(policies, other)]
+    # With equally many differences, the named method wins: the user has swapped a policy.
+    nearest = min(
+        same_layout or ["pooled"], key=lambda other: (len(list_differences(other)), other != name)
+    )
+    if nearest == name:
+        return None
+    changes = [key for key in list_differences(name) if key not in list_differences(nearest)]
+    key = (_list_layout_changes(policies, name) or changes or ["pooled"])[0]
+    problem = f"this setting makes the method {nearest}, but the method is {name}"
+    return Conflict(key, problem, f"choose the method {nearest}, or remove {key}", key=True)
+
+
+def _list_layout_changes(policies: Mapping[str, object], name: str) -> list[str]:
+    """Return the keys that are on in a scenario and off in a method, or the other way round."""
+    method = METHODS[name]
+    return [
+        key for key in _LAYOUT_KEYS if (policies[key] in _OFF) != (method.get_policy(key) in _OFF)
     ]
-    fallback = _strip_checksum(actual["cloud"]).rpartition(":")[2]
-    # Prefer the most specific match: the settings of scaffold also match fedavg, for example.
-    best = max(
-        matches, key=lambda name: len(METHODS[name].keys.keys() - {"training"}), default=fallback
-    )
-    if best in ("fedavg", "fedprox"):  # these two differ only in a training setting
-        return "fedprox" if _get_proximal(values) else "fedavg"
-    return best
 
 
-def switch_method(
-    document: Document, name: object, place: str, apply_changes: Callable[[Document], Document]
-) -> Document:
-    """Switch a scenario to another method while keeping the experimental conditions.
+def name_method(scenario: Any) -> str:
+    """Return the method of a `Scenario`, or the name that its results carry if it has none."""
+    if scenario.method is not None:
+        return str(scenario.method)
+    is_custom = _list_layout_changes(_list_policies(scenario), DEFAULT_METHOD)
+    return CUSTOM_METHOD if is_custom else DEFAULT_METHOD
 
-    The data, model, training and link settings are kept. The keys of the old method are removed, as
-    are keys that do not apply to the new method.
 
-    In a `gossip_lda` scenario, a competing method trains its head to convergence. It would be the
-    same classifier if it kept the closed-form head, and a weak one if it kept the few rounds.
-
-    Args:
-        place: the file location or option that requests the new method, for error messages
-        apply_changes: applies the variant's own keys and the overrides, and expands the method
-
-    Raises:
-        ScenarioError: E126 if there is no such method
-    """
-    document = expand_method(document)
-    switched = _replace_method_keys(document, name, place)
-    # A run's saved scenario has no presets, so its exchange shows where the head came from.
-    has_inherited_head = document.value.get("method") == "gossip_lda" or _has_records(
-        document.value
-    )
-    if name in _CLOSED_FORM_METHODS or not has_inherited_head:
-        return apply_changes(switched)
-    trained = remove_value(switched, ("knowledge",))
-    # The right presets depend on the user's changes, so try these first.
-    wanted = apply_changes(_set_head_presets(trained, _UNTIL_CONVERGED, place)).value
-    if _get_name(wanted.get("knowledge")) == "lda":
-        return apply_changes(switched)
-    presets = _choose_head_presets(wanted, document.value.get("rounds"))
-    changed = apply_changes(_set_head_presets(trained, presets, place))
-    # An override such as `training={lr: 0.1}` replaces a whole section, including its presets.
-    lost = {
-        path: value
-        for path, value in presets.items()
-        if isinstance(changed.value.get(path[0]), dict)
-        and _get_setting(changed.value, *path) is None
+def list_swapped_policies(scenario: Any) -> dict[str, str]:
+    """Return the names of a `Scenario`'s policies that are not those of its method, by key."""
+    method = METHODS[scenario.method or DEFAULT_METHOD]
+    return {
+        key: {None: "none", False: "off", True: "on"}.get(policy, str(policy))  # type: ignore[call-overload]
+        for key, policy in _list_policies(scenario).items()
+        if policy != method.get_policy(key)
     }
-    return _set_head_presets(changed, lost, place)
 
 
-def _choose_head_presets(values: Mapping[str, object], rounds: object) -> dict[KeyPath, object]:
-    """Return the loss and schedule with which a trained head can compete with a closed-form one.
-
-    Args:
-        values: the settings with `_UNTIL_CONVERGED` and the user's changes, not yet validated
-        rounds: the number of rounds before the switch
-    """
-    if _get_name(values.get("transfer")) != "head":
-        return {}
-    presets: dict[KeyPath, object] = {}
-    is_private = values.get("privacy") is not None
-    has_plain_loss = _get_setting(values, "training", "loss") in (None, "cross_entropy")
-    if has_plain_loss and not is_private:
-        presets["training", "loss"] = "balanced"  # equal class priors, like the closed-form head
-    can_stop = not (is_private or values.get("fine_tune"))
-    if can_stop and values["stop"] is not None:
-        return presets | _UNTIL_CONVERGED
-    if isinstance(rounds, int) and rounds < _FIXED_ROUNDS:
-        presets[("rounds",)] = _FIXED_ROUNDS
-    return presets
+def describe_method(scenario: Any) -> str:
+    """Format a `Scenario`'s method with its swapped policies, as in "gossip (aggregator: krum)"."""
+    swapped = ", ".join(f"{key}: {name}" for key, name in list_swapped_policies(scenario).items())
+    return f"{name_method(scenario)} ({swapped})" if swapped else name_method(scenario)
 
 
-def _set_head_presets(
-    document: Document, presets: Mapping[KeyPath, object], place: str
-) -> Document:
-    for path, value in presets.items():
-        preset = Document(value, {(): _HeadPresetPlace(place)}, {})
-        document = set_value(document, path, preset, place)
-    return document
+def _list_policies(scenario: Any) -> dict[str, object]:
+    """Return a `Scenario`'s value for each key of `_DEFAULT_POLICIES`."""
+    switches = {"pooled": scenario.pooled, "training.proximal": scenario.training.proximal > 0}
+    policies = {key: getattr(scenario, key) for key in _DEFAULT_POLICIES if key not in switches}
+    policies["cloud"] = scenario.cloud and scenario.cloud.coordinator
+    names = {key: policy and get_policy_name(policy) for key, policy in policies.items()}
+    return names | switches
 
 
-def _replace_method_keys(document: Document, name: object, place: str) -> Document:
-    """Set `method` in an expanded document, and remove the keys that contradict it."""
-    method = find_method(name, place)
-    if identify_method(document.value) != name:
-        for path in list(_list_replaced_keys(document.value, method)):
-            document = remove_value(document, path)
-    document = set_value(document, ("method",), Document(name, {(): place}, {}), place)
-    # Remove leftover keys that would turn the new method into another one.
-    if _get_name(document.value.get("algorithm")) not in (None, "scaffold"):
-        document = remove_value(document, ("algorithm",))
-    if name == "fedavg":
-        document = remove_value(document, ("training", "proximal"))
-    other = METHODS[identify_method(expand_method(document).value)]
-    for key in (key for key in POLICY_KEYS if key in other.keys and key not in method.keys):
-        document = remove_value(document, (key,))
-    return document
+def _read_policy(values: Mapping[str, object], key: str, method: Method) -> object:
+    """Return the name of the policy that a document with the given method has for a key."""
+    value = values.get(key, {})
+    if isinstance(value, dict) and "use" not in value:
+        return method.get_policy(key)
+    return _name_policy(value)
 
 
-def apply_overrides_keeping_method(document: Document, overrides: Sequence[str]) -> Document:
-    """Apply only the KEY=VALUE overrides that do not change the scenario's method.
-
-    This lets one list of overrides serve all methods of a comparison: `cloud.every=2` is skipped if
-    there is no cloud, and `partners=all` does not add gossip to FedAvg.
-    """
-    document = expand_method(document)
-    name = identify_method(document.value)
-    gossips = _get_name(document.value["partners"]) != "none"
-    for text in overrides:
-        section, _, key = text.partition("=")[0].strip().partition(".")
-        is_off = _get_name(document.value.get(section)) in (None, "none")
-        if (
-            section == "method"
-            or (section in _GOSSIP_ONLY_KEYS and not gossips)
-            or (section in POLICY_KEYS and key not in ("", "use") and is_off)
-        ):
-            continue
-        changed = expand_method(apply_overrides(document, [text]))
-        if identify_method(changed.value) == name:
-            document = changed
-    return document
-
-
-def describe_method(values: Mapping[str, object]) -> str:
-    """Format the name of a scenario's method together with its defining settings."""
-    name = identify_method(values)
-    keys = [key for key in METHODS.get(name, METHODS["fedavg"]).keys if key in DEFINING_KEYS]
-    return f"{name} ({', '.join(_format_key(values, key) for key in keys)})"
-
-
-def list_unequal_settings(
-    values: Mapping[str, object], other: Mapping[str, object]
-) -> tuple[str, ...]:
-    """Describe the differences, other than the method, that could bias a comparison.
-
-    Args:
-        values: a scenario's settings including defaults, as returned by `dump_method`
-    """
-    own = _get_shared_settings(values)
-    others = _get_shared_settings(other)
-    return tuple(
-        f"has {key} {_strip_checksum(value)} instead of {_strip_checksum(others[key])}"
-        for key, value in own.items()
-        if others.get(key, value) != value
-    )
-
-
-def _get_shared_settings(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that should be equal when two methods are compared."""
-    name = identify_method(values)
-    method = METHODS.get(name, METHODS["fedavg"])
-    settings = {
-        "transfer": _get_name(values["transfer"]),
-        **{f"training.{key}": values["training"].get(key) for key in _SHARED_TRAINING_KEYS},
-    }
-    if name != "fedprox":
-        settings["training.proximal"] = _get_proximal(values)
-    if values["cloud"] and not method.uses_gossip:
-        settings["cloud.every"] = values["cloud"]["every"]
-    if values["cloud"] or method.uses_gossip:
-        settings["cloud.fraction"] = (values["cloud"] or {}).get("fraction", 1.0)
-        settings["secure_aggregation"] = "on" if values["secure_aggregation"] else "off"
-        settings["training.drift_correction"] = values["training"]["drift_correction"]
-        for key in ("exchange", "aggregator"):
-            if key not in method.keys:
-                settings[key] = _get_name(values[key]) or "none"
-    return settings
-
-
-def describe_overridden_method(values: Mapping[str, Any]) -> str:
-    """Return a warning if explicit keys turn `method` into another method, else ""."""
-    name = values.get("method")
-    actual = identify_method(values)
-    if name is None or name == actual:
-        return ""
-    presets = (METHODS[name].keys, METHODS.get(actual, METHODS[name]).keys)
-    keys = [key for key in DEFINING_KEYS if presets[0].get(key) != presets[1].get(key)]
-    given = ", ".join(_format_key(values, key) for key in keys or ["cloud"])
-    if {name, actual} == {"fedavg", "fedprox"}:
-        given = f"training.proximal: {_get_proximal(values)}"
-    return (
-        f"method: {name} is overridden by {given}, so this is {actual}; remove the overriding keys"
-        " (the option --method ignores those in the file)"
-    )
-
-
-def describe_untrained_method(values: Mapping[str, object]) -> str:
-    """Return a note if a method that normally trains has the closed-form head, else ""."""
-    name = identify_method(values)
-    if name in _CLOSED_FORM_METHODS or _get_name(values["knowledge"]) != "lda":
-        return ""
-    return (
-        f"{name} does not train the head, because knowledge: lda computes it in closed form;"
-        " set knowledge: null to train it"
-    )
-
-
-def _list_defining_keys(method: Method) -> Iterator[tuple[str, object]]:
-    """Yield the (key, value) pairs that identify a method.
-
-    `partners` is excluded, because any choice of partners counts as gossip.
-    """
-    for key, value in method.keys.items():
-        if key in DEFINING_KEYS and key != "partners":
-            yield key, value
-
-
-def _list_replaced_keys(values: Mapping[str, object], new: Method) -> Iterator[KeyPath]:
-    """Yield the paths of the keys to remove when the method changes to `new`."""
-    old = METHODS.get(identify_method(values), METHODS["fedavg"])
-    exchanges = new.uses_gossip or new.keys["cloud"] is not None
-    # First the top-level keys, which are removed whole.
-    dropped = {"pooled", *new.keys}
-    if exchanges:  # `local` and `pooled` keep the head and trained layers of the old method
-        dropped |= old.keys.keys()
-    if not new.uses_gossip:
-        dropped |= set(_GOSSIP_ONLY_KEYS)
-        # The old method's exchange also calibrates the head.
-        if not exchanges and (old.conditions or _has_records(values)):
-            dropped.remove("exchange")
-        if exchanges and _get_name(values.get("knowledge")) != "lda":
-            dropped |= {"knowledge", "algorithm"}
-    if new.presets.keys() & _EXCLUSIVE_KEYS:
-        dropped |= _EXCLUSIVE_KEYS - new.presets.keys()
-    if old.keys["partners"] == new.keys["partners"] == "all":
-        dropped.discard("partners")
-    dropped |= {key for key, name in new.conditions.items() if _get_name(values.get(key)) != name}
-    yield from ((key,) for key in dropped - {"training", "cloud"})
-    # In `training`, remove only the keys that belong to one of the two methods.
-    required = new.keys.get("training", {}).keys() - _OPTIONAL_TRAINING_KEYS
-    if _get_proximal(values):  # any nonzero weight suits FedProx
-        required.discard("proximal")
-    yield from (("training", key) for key in required)
-    for key in ("drift_correction", "proximal"):
-        if key in old.keys.get("training", ()):
-            yield ("training", key)
-    if "optimizer" in new.keys.get("training", ()):
-        yield ("training", "optimizer_args")
-    # If the new method also has a cloud, keep the cloud's connection settings.
-    cloud = values.get("cloud")
-    if new.keys["cloud"] is not None and isinstance(cloud, dict):
-        # A hybrid uploads seldom because it also gossips; SCAFFOLD needs every round.
-        keeps_period = not (old.uses_gossip or new.uses_gossip or new.keys.keys() & _EXCLUSIVE_KEYS)
-        kept: tuple[str, ...] = (*_CLOUD_LINK_KEYS, "every") if keeps_period else _CLOUD_LINK_KEYS
-        if not (new.uses_gossip or new.conditions or new.keys["cloud"] == "clustered"):
-            kept = (*kept, "fraction")
-        yield from (("cloud", key) for key in cloud if key not in kept)
-    else:
-        yield ("cloud",)
-
-
-def _set_preset(document: Document, path: KeyPath, value: object, place: str) -> Document:
-    return set_value(document, path, Document(value, {(): _PresetPlace(place)}, {}), place)
-
-
-def _get_proximal(values: Mapping[str, object]) -> object:
-    training = values.get("training")
-    return training.get("proximal", 0.0) if isinstance(training, dict) else 0.0
-
-
-def _has_records(values: Mapping[str, object]) -> bool:
-    return _get_name(values.get("exchange")) == "records"
-
-
-def _get_setting(value: object, *path: str | int) -> object:
-    """Return the value at a key path, or None if it is not set."""
-    for key in path:
-        value = value.get(key) if isinstance(value, dict) else None
-    return value
-
-
-def _get_name(value: object) -> object:
+def _name_policy(value: object) -> object:
+    """Return the name of the policy in a document's value. A number only counts as on or off."""
+    if isinstance(value, int | float):
+        return bool(value)
     return value.get("use") if isinstance(value, dict) else value
 
 
-def _format_key(values: Mapping[str, object], key: str) -> str:
-    name = _get_name(values.get(key))
-    if name is None:
-        return f"{key}: null"
-    if name is True:
-        return f"{key}: true"
-    return f"{key}: {_strip_checksum(name)}"
-
-
-def _strip_checksum(name: object) -> str:
-    """Shorten FILE:CLASS@sha256:HASH to FILE:CLASS."""
-    return str(name).partition("@")[0]
+def _split(key: str) -> KeyPath:
+    return tuple(key.split("."))

@@ -203,7 +203,9 @@ class Plan(Federation):
 
     def without_exchange(self) -> Plan:
         """Return the plan of the local-only baseline: the same twins, without any exchange."""
-        alone = replace(self.scenario, partners=NoPartners(), cloud=None, algorithm=None)
+        alone = replace(
+            self.scenario, method="local", partners=NoPartners(), cloud=None, algorithm=None
+        )
         scenario = drop_unused_settings(alone)
         layout = extend_layout(strip_extra_layout(self.layout), scenario.model, scenario.knowledge)
         networks = {

@@ -127,7 +127,8 @@ class Scenario:
         data: the studies, and how they are distributed to the twins
         seed: random seed of the run. By default, a seed is chosen and printed
         method: federated learning method, such as gossip, fedavg, local or pooled. A method fills
-            in defaults for other keys, and keys that you set take precedence
+            in defaults for other keys. You can swap its policies, but a key that makes it another
+            method is an error
         model: the image network and its initial weights: built-in, custom, or pretrained, such as
             timm/resnet18.a1_in1k. A custom network can also replace the default network of tasks
             other than classification
@@ -197,9 +198,9 @@ class Scenario:
         version: version of the file format
         dropped_presets: the method's presets that were dropped because of a conflict, as (key,
             reason) pairs; not a key of the file
-        head_presets: the values that `switch_method` chose for training a head, by dotted key; not
+        head_presets: the values that `fill_presets` chose for training a head, by dotted key; not
             a key of the file
-        load_notes: what else `--method` or `--live` changed; not a key of the file
+        load_notes: what another method or `--live` left out; not a key of the file
         runs_at_live_site: whether the scenario runs at a live site, without a common test set
         seed_chosen: whether the seed was chosen because the file gives none; not a key of the file
         files: Python files with classes that the scenario or a variant uses; not a key of the file

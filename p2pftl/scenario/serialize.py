@@ -16,7 +16,6 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.plugins.policy_files import UserFunction, format_reference
 from p2pftl.core.plugins.registry import NestedPolicy
 from p2pftl.learning.config import CustomModelSpec, PretrainedSpec
-from p2pftl.scenario.methods import DEFINING_KEYS
 from p2pftl.scenario.model_section import describe_named_model
 from p2pftl.scenario.parsing.scalars import ScalarError, parse_scalar
 from p2pftl.scenario.parsing.validation import PolicyField, find_registered_name
@@ -32,6 +31,11 @@ def dump_scenario(scenario: Scenario) -> str:
     Raises:
         ScenarioError: E126 if a policy is not registered under any name
     """
+    return f"# resolved by p2pftl {__version__}\n{dump_yaml(dump_settings(scenario))}"
+
+
+def dump_settings(scenario: Scenario) -> dict[str, Any]:
+    """Return the content of `dump_scenario` as dicts, lists and scalars."""
     plain = _dump_fields(scenario)
     if plain["training"].get("steps") is not None:
         del plain["training"]["epochs"]  # a file must not contain both
@@ -40,7 +44,7 @@ def dump_scenario(scenario: Scenario) -> str:
         for key in COMPUTE_KEYS:
             if twin[key] is None:
                 del twin[key]
-    return f"# resolved by p2pftl {__version__}\n{dump_yaml(plain)}"
+    return plain
 
 
 def dump_sections(scenario: Scenario, keys: Sequence[str]) -> dict[str, Any]:
@@ -51,11 +55,6 @@ def dump_sections(scenario: Scenario, keys: Sequence[str]) -> dict[str, Any]:
     """
     policies = _find_policy_fields(Scenario)
     return {key: _convert_value(getattr(scenario, key), policies[key]) for key in keys}
-
-
-def dump_method(scenario: Scenario) -> dict[str, Any]:
-    """Serialise the `method` key and all scenario keys that a method can change."""
-    return dump_sections(scenario, ("method", *DEFINING_KEYS, "training", "secure_aggregation"))
 
 
 def dump_yaml(plain: Mapping[str, object]) -> str:

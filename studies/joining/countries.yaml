@@ -20,7 +20,7 @@ variants:
     method: fedavg
     knowledge: null
     rounds: 200
-    training: {loss: balanced, batch: 64}
+    training: {loss: balanced, batch: 64, epochs: 1, momentum: 0.9, lr: 0.05}
     evaluate: {every: 3}
     stop: {metric: loss, patience: 3, min_delta: 0.001}
   clustered:
@@ -43,7 +43,7 @@ variants:
     knowledge: null
     privacy: {epsilon: 3}
     rounds: 10
-    training: {batch: 64}
+    training: {batch: 64, epochs: 1, momentum: 0.9, lr: 0.05}
     evaluate: {every: 10}
   private-clustered:
     <<: *noisy

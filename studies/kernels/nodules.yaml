@@ -20,11 +20,11 @@ variants:
     knowledge: null
     rounds: 30
     stop: null
-    training: {loss: cross_entropy}
+    training: {loss: cross_entropy, epochs: 1, momentum: 0.9, lr: 0.05}
     evaluate: {every: 30}
   balanced: &balanced
     <<: *head
-    training: {loss: balanced}
+    training: {loss: balanced, epochs: 1, momentum: 0.9, lr: 0.05}
   clustered:
     <<: *balanced
     method: clustered

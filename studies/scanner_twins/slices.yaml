@@ -22,7 +22,7 @@ variants:
     method: fedavg
     knowledge: null
     rounds: 200
-    training: {loss: balanced}
+    training: {loss: balanced, epochs: 1, momentum: 0.9, lr: 0.05}
     evaluate: {every: 3}
     stop: {metric: loss, patience: 3, min_delta: 0.001}
   clustered:

@@ -275,7 +275,14 @@ def test_federation_cannot_override_site_privacy_limits(
         ({"stop": {"metric": "accuracy", "patience": 2}}, codes.NOT_FOR_LIVE_MODE),
         ({"method": "pooled"}, codes.NOT_FOR_LIVE_MODE),
         (
-            {"method": "gossip_lda", "training": {}, "partners": "none", "privacy": {"epsilon": 3}},
+            {
+                "method": "local",
+                "training": {},
+                "transfer": "head",
+                "knowledge": "lda",
+                "exchange": "records",
+                "privacy": {"epsilon": 3},
+            },
             codes.NOT_FOR_LIVE_MODE,
         ),
         ({"aggregator": "push_sum"}, codes.NOT_FOR_LIVE_MODE),

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.importing.starter.template import write_starter_scenario
-from p2pftl.scenario.load import load_scenario, load_with_variants
+from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.support.cases import slow
 from tests.support.cli.app import app
@@ -69,7 +69,7 @@ def write_volumes(image, mask="", count=8, offset=0):
 
 def load_without_download(path):
     """Check a starter as it was written; return it without its pretrained model."""
-    scenario, _ = load_with_variants(path)
+    scenario = load_scenario(path)
     if scenario.data.source.has_masks:
         path.write_text(path.read_text().replace(f"model: {BACKBONE}", ""))
     elif scenario.model.is_pretrained:
@@ -287,7 +287,7 @@ def test_new_command_rejects_data_path_resembling_environment_variable(name):
 )
 def test_starter_classifier_uses_frozen_pretrained_backbone_and_windows_hu_data(write, windows):
     write()
-    scenario, _ = load_with_variants(write_starter_scenario("mine", data=DATA).path)
+    scenario = load_scenario(write_starter_scenario("mine", data=DATA).path)
     assert (scenario.model.backbone, len(scenario.model.windows)) == (BACKBONE, windows)
     assert type(scenario.transfer).__name__ == "Head"
 

@@ -237,9 +237,7 @@ def test_compile_plan_rejects_unknown_optimizer(tmp_path: Path) -> None:
     assert caught.value.code == "E126"
 
 
-def test_switching_method_to_scaffold_resets_optimizer_to_plain_sgd(
-    tmp_path: Path,
-) -> None:
+def test_switching_method_to_scaffold_refuses_a_stated_optimizer(tmp_path: Path) -> None:
     load(tmp_path, "{optimizer: nadam, optimizer_args: {eps: 1e-6}}")
-    training_config = load_scenario(tmp_path / "s.yaml", method="scaffold").training
-    assert (training_config.optimizer, training_config.optimizer_args) == ("sgd", {})
+    with pytest.raises(ScenarioError, match=r"E128 .*training\.optimizer"):
+        load_scenario(tmp_path / "s.yaml", method="scaffold")

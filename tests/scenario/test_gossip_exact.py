@@ -12,11 +12,10 @@ from safetensors.numpy import load
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.experiments.comparison.methods import list_unequal_settings
 from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.methods import list_unequal_settings
 from p2pftl.scenario.plan import compile_plan
-from p2pftl.scenario.serialize import dump_method
 from p2pftl.twin import io
 from p2pftl.twin.twin import Twin
 from tests.support.learning import unfreezing
@@ -63,9 +62,9 @@ def test_drift_correction_default_follows_method_and_mismatch_is_flagged(
     plain = load_scenario(file, method="fedavg")
     corrected = load_scenario(file, ["training.drift_correction=0.5"], method="fedavg")
     assert (exact.training.drift_correction, plain.training.drift_correction) == (0.5, 0.0)
-    [difference] = list_unequal_settings(dump_method(exact), dump_method(plain))
+    [difference] = list_unequal_settings(exact, plain)
     assert "drift_correction" in difference
-    assert not list_unequal_settings(dump_method(exact), dump_method(corrected))
+    assert not list_unequal_settings(exact, corrected)
 
 
 def test_tree_aggregation_under_attack_warns_of_relays_and_filters_no_updates(

@@ -11,14 +11,15 @@ import pytest
 from typer.testing import CliRunner
 
 import p2pftl
+from p2pftl.core.errors import P2pftlError
 from p2pftl.experiments.comparison.methods import load_methods
 from p2pftl.experiments.comparison.run_matrix import expand_grid, load_variants
 from p2pftl.hospital.live_scenario import make_live_settings
 from p2pftl.scenario.load import list_setting_findings, load_scenario
-from p2pftl.scenario.methods import METHODS, identify_method
+from p2pftl.scenario.methods import METHODS
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.serialize import dump_method, dump_scenario
+from p2pftl.scenario.serialize import dump_scenario
 from tests.support.cases import keep_fast
 from tests.support.cli.app import app
 from tests.support.scenario.scenario_files import write
@@ -67,6 +68,7 @@ def test_method_name_loads_same_scenario_by_every_route(tmp_path: Path, method: 
     file = write(tmp_path, **LDA, variants={"v": {"method": method}})
     routes = {
         "run": capture_command("run", file, "--method", method),
+        "run --set": capture_command("run", file, "--set", f"method={method}"),
         "plan": capture_command("plan", file, "--method", method),
         "python": capture(lambda: p2pftl.run(file, method=method, out=tmp_path / "run")),
         "variant": load_scenario(file, variant="v"),
@@ -80,7 +82,7 @@ def test_method_name_loads_same_scenario_by_every_route(tmp_path: Path, method: 
     }
     for route, text in texts.items():
         assert text == texts["run"], route
-    assert identify_method(dump_method(routes["run"])) == method
+    assert routes["run"].method == method
     assert has_closed_form_head(routes["run"]) == (method in ("gossip_lda", "local", "pooled"))
 
 
@@ -90,14 +92,11 @@ def test_method_name_loads_same_scenario_by_every_route(tmp_path: Path, method: 
         ([], (False, 200, True, "balanced")),
         (["rounds=7", "training.loss=cross_entropy"], (False, 7, True, "cross_entropy")),
         (["training={lr: 0.1}"], (False, 200, True, "balanced")),
-        (["method=gossip_lda"], (False, 200, True, "balanced")),
+        (["stop.patience=9"], (False, 200, True, "balanced")),
         (["stop=null"], (False, 30, False, "balanced")),
-        (["knowledge=lda"], (True, 3, False, "cross_entropy")),
-        (["knowledge.use=lda"], (True, 3, False, "cross_entropy")),
-        (["knowledge={use: 'lda'}"], (True, 3, False, "cross_entropy")),
     ],
 )
-def test_overrides_win_over_method_in_any_spelling(
+def test_overrides_win_over_the_presets_of_a_trained_head(
     tmp_path: Path, settings: list[str], expected: tuple[object, ...]
 ) -> None:
     file = write(tmp_path, **LDA)
@@ -128,21 +127,39 @@ def test_variant_keys_win_over_its_method(
     assert (has_closed_form_head(scenario), scenario.rounds) == expected
 
 
-def test_saved_local_run_passes_closed_form_head_only_to_pooled(tmp_path: Path) -> None:
-    file = write(tmp_path, **LDA)
-    pooled = load_scenario(file, method="pooled")
-    file.write_text(dump_scenario(load_scenario(file, method="local")))
-    assert dump_method(load_scenario(file, method="pooled")) == dump_method(pooled)
-    assert load_scenario(file, method="fedavg").trains_linear_probe
+@pytest.mark.parametrize(
+    "setting", ["knowledge=lda", "knowledge.use=lda", "knowledge={use: 'lda'}"]
+)
+def test_closed_form_head_is_kept_if_it_is_stated_with_the_method(
+    tmp_path: Path, setting: str
+) -> None:
+    scenario = load_scenario(write(tmp_path, **LDA), [setting], method="fedavg")
+    assert (has_closed_form_head(scenario), scenario.rounds, scenario.stop) == (True, 3, None)
+
+
+def test_two_different_methods_for_one_run_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(P2pftlError, match="E613"):
+        load_scenario(write(tmp_path), ["method=fedprox"], method="fedavg")
+
+
+def test_file_keeps_its_stated_training_when_a_trained_head_replaces_the_closed_form(
+    tmp_path: Path,
+) -> None:
+    training = {"lr": 0.02, "epochs": 2, "momentum": 0.5, "loss": "cross_entropy"}
+    file = write(tmp_path, **LDA | {"rounds": 300}, training=training, evaluate={"every": 2})
+    scenario = load_scenario(file, method="fedavg")
+    assert {key: getattr(scenario.training, key) for key in training} == training
+    assert (scenario.training.steps, scenario.rounds, scenario.evaluate.every) == (None, 300, 2)
 
 
 def test_notes_name_only_the_keys_that_the_switch_chose(tmp_path: Path) -> None:
     file = write(tmp_path, **LDA)
     command = ["validate", str(file), "--method", "fedavg"]
-    assert "rounds: 200" in CliRunner().invoke(app, command).output
-    (note,) = list_setting_findings(load_scenario(file, ["rounds=9"], method="fedavg"))
-    assert "stop:" in note.text
-    assert "rounds:" not in note.text
+    assert "rounds 200" in CliRunner().invoke(app, command).output
+    note, left_out = list_setting_findings(load_scenario(file, ["rounds=9"], method="fedavg"))
+    assert "knowledge" in left_out.text
+    assert "stop.patience" in note.text
+    assert "rounds" not in note.text
     assert not list_setting_findings(load_scenario(file, method="local"))
 
 
@@ -159,10 +176,10 @@ def test_live_run_trains_switched_method_without_early_stopping(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_saved_scenario_gives_method_same_head_and_schedule(tmp_path: Path, method: str) -> None:
+def test_saved_scenario_gives_method_same_head(tmp_path: Path, method: str) -> None:
     file = write(tmp_path, **LDA)
     expected = load_scenario(file, method=method)
     file.write_text(dump_scenario(load_scenario(file)))
     found = load_scenario(file, method=method)
-    for key in ("knowledge", "transfer", "rounds", "stop"):
+    for key in ("knowledge", "transfer"):
         assert getattr(found, key) == getattr(expected, key), key

@@ -15,6 +15,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.methods import METHODS
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from tests.support.cases import slow
 from tests.support.dirty_cohorts import make_scans, write_cohort
@@ -112,7 +113,12 @@ def test_run_without_privacy_can_have_the_private_split(tmp_path: Path) -> None:
     data = write_patients(tmp_path / "ct")
     private = locate_files(build(data))
     assert locate_files(build(data | {"per_patient": True}, privacy=None)) == private
-    assert locate_files(build(data, method="gossip_lda", partners="none")) == private
+    assert (
+        locate_files(
+            build(data, method="local", **METHODS["gossip_lda"].conditions, exchange="records")
+        )
+        == private
+    )
     assert locate_files(build(data, privacy=None)) != private
 
 

@@ -23,6 +23,7 @@ class RunPlanned(Event):
         data_notes: notes on data that the reader left out, changed or guessed
         data_checksum: `Catalogue.checksum`, for resuming
         setting_findings: the findings on how the scenario was read, as in summary.json
+        method: the method's name, followed by its swapped policies; "" before version 0.7.0
     """
 
     name: str
@@ -36,6 +37,7 @@ class RunPlanned(Event):
     data_notes: tuple[str, ...] = field(default=(), metadata={"digest": False})
     data_checksum: str = field(default="", metadata={"digest": False})
     setting_findings: tuple[Mapping[str, Any], ...] = field(default=(), metadata={"digest": False})
+    method: str = field(default="", metadata={"digest": False})
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -52,6 +52,7 @@ def compare(
     """Compare methods or variants over several seeds, as `p2pftl compare` does.
 
     For `scenario`, the arguments from `model` to `monitor`, `trust` and `settings` see `run`.
+    A variant comes after the keywords, so its own keys hold.
     Finished runs in `out` are kept, so the same call continues after an interrupt.
 
     Args:
@@ -74,7 +75,6 @@ def compare(
     """
     from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
     from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
-    from p2pftl.scenario.load import load_scenario
 
     if methods is None and scenario is None and "variants" not in settings:
         methods = DEFAULT_METHODS
@@ -87,7 +87,6 @@ def compare(
         restore_torch_settings(),
         grant_trust(trust),
     ):
-        folder = Path(out or f"runs/{load_scenario(file, overrides).name}-compare").expanduser()
         options = ComparisonOptions(
             file,
             overrides,
@@ -96,7 +95,7 @@ def compare(
             jobs=None if jobs is None else max(jobs, 1),
             executor=executor,
             baseline=baseline,
-            out=folder,
+            out=Path(out).expanduser() if out else None,
             methods=methods if isinstance(methods, str | None) else ",".join(methods),
             command="p2pftl.compare(...) in Python",
             in_process=bool(list_given_objects()),
@@ -106,7 +105,7 @@ def compare(
     notices.info("\n".join(outcome.lines))
     if outcome.interrupted:
         raise KeyboardInterrupt
-    return Comparison(folder.absolute())
+    return Comparison(outcome.folder.absolute())
 
 
 def _format_seeds(seeds: int | Iterable[int] | None) -> str | None:

@@ -69,15 +69,14 @@ def holds_datasets(value: object) -> bool:
 
 
 def describe_datasets(
-    arguments: Mapping[str, Any], scenario: Mapping[str, Any], topology: object
-) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the section `data` for the user's datasets, and the settings that name the twins.
+    arguments: Mapping[str, Any], scenario: Mapping[str, Any]
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the section `data` for the user's datasets, and the twins that they name, if any.
 
     Args:
         arguments: the values of "data", "validation", "test" and "public". Only the first is
             never None.
         scenario: content of the scenario, whose keys on splitting are kept
-        topology: the argument `topology`, or None
 
     Raises:
         DataError: E3xx if a dataset cannot be used
@@ -92,15 +91,15 @@ def describe_datasets(
     section = {"use": "dataset", **functions, **kept, **keys}
     sites = [site for site in functions["build"].by_site if site]
     if not sites:
-        return section, {}
+        return section, []
     twins = [site for site in sites if site not in section.get("left_out_sites", ())]
     # Sites and twins would otherwise be matched in alphabetical order.
     section.setdefault("split", {"use": "site", "twins": {site: site for site in sites}})
-    return section, _name_twins(twins, topology or scenario.get("topology"))
+    return section, twins
 
 
-def _name_twins(twins: list[str], topology: Any) -> dict[str, Any]:
-    """Return the overrides that set the topology's twin names, or {} if they already match."""
+def name_twins(twins: list[str], topology: Any) -> dict[str, Any]:
+    """Return the keys of `topology` that set its twin names, or {} if they already match."""
     keys = topology if isinstance(topology, Mapping) else {"use": topology}
     if keys.get("use") == "file":
         problem = (
@@ -110,4 +109,4 @@ def _name_twins(twins: list[str], topology: Any) -> dict[str, Any]:
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="choose another topology")
     if set(keys.get("names") or ()) == set(twins):
         return {}
-    return {"topology.names": twins} | ({"topology.use": "complete"} if topology is None else {})
+    return {"names": twins} | ({"use": "complete"} if topology is None else {})

@@ -22,7 +22,7 @@ from p2pftl.experiments.runner.run_folder import (
     choose_run_path,
 )
 from p2pftl.reporting.report.terminal.progress_bar import show_progress
-from p2pftl.scenario.load import load_for_run
+from p2pftl.scenario.load import load_scenario
 
 
 @show_notices()
@@ -87,7 +87,8 @@ def run(
             and MONAI
         settings: scenario keys to override, such as `rounds=5` or `training={"lr": 0.01}`. A
             mapping is merged into its section, but replaces the section if it is empty or has
-            `use`. `topology`, or its `use`, may be a networkx graph.
+            `use`. `topology`, or its `use`, may be a networkx graph. Keywords come after the
+            scenario and after `variant`.
 
     Raises:
         P2pftlError: for any error that a user can correct
@@ -116,7 +117,7 @@ def run(
         grant_trust(trust),
         resolve_scenario_arguments(source, settings, executor, resume=resume) as provided,
     ):
-        checked = load_for_run(*provided, variant=variant, method=method)
+        checked = load_scenario(*provided, variant=variant, method=method)
         objects = list_given_objects()
         folder = folder or choose_run_path(checked.name)
         with restore_torch_settings(), nullcontext() if quiet else show_progress():

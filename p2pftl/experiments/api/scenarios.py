@@ -1,4 +1,4 @@
-"""Convert the arguments of `run` and `compare` to a scenario file and overrides."""
+"""Convert the arguments of `run` and `compare` to a scenario document and its settings."""
 
 from __future__ import annotations
 
@@ -13,12 +13,27 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.given_objects import GivenObject, provide_objects
 from p2pftl.core.utils.bundled_scenarios import resolve_scenario_name
-from p2pftl.experiments.api.datasets import describe_datasets, holds_datasets
+from p2pftl.experiments.api.datasets import describe_datasets, holds_datasets, name_twins
 from p2pftl.experiments.api.policy_objects import convert_objects
-from p2pftl.scenario.parsing.yaml_text import parse_yaml, read_document, use_in_memory_document
+from p2pftl.scenario.methods import DefaultPlace
+from p2pftl.scenario.parsing.overrides import (
+    Setting,
+    apply_overrides,
+    list_settings,
+    make_setting,
+    split_variants,
+)
+from p2pftl.scenario.parsing.yaml_text import (
+    Document,
+    KeyPath,
+    parse_yaml,
+    read_document,
+    use_in_memory_document,
+)
 
 DEFAULT_SCENARIO = {"name": "python", "rounds": 10, "topology": {"use": "complete"}}
-DEFAULT_TRAINING = {"training": {"optimizer": "adam", "lr": 0.001}}  # of p2pftl's own loop
+DEFAULT_TRAINING = {"training.optimizer": "adam", "training.lr": 0.001}  # of p2pftl's own loop
+KEYWORD_PLACE = "keyword argument"
 _WITH_FILES = {
     "validation": "for files, use a column split; for a fraction, set data.validation",
     "test": "for files, use a column split; for a fraction, set data.test",
@@ -33,8 +48,8 @@ def resolve_scenario_arguments(
     executor: str,
     *,
     resume: bool = False,
-) -> Iterator[tuple[Path, list[str]]]:
-    """Turn Python API arguments into a scenario file path and KEY=VALUE overrides.
+) -> Iterator[tuple[Path, list[Setting]]]:
+    """Turn Python API arguments into a scenario file path and the settings of the keywords.
 
     Both are valid only within the `with` block, which provides the objects that they refer to.
 
@@ -55,24 +70,36 @@ def resolve_scenario_arguments(
     datasets = {key: settings.pop(key, None) for key in ("data", "validation", "test", "public")}
     _check_datasets(datasets, has_scenario=scenario is not None)
     objects: list[GivenObject] = []
-    if scenario is None:
-        has_function = "training.function" in settings or "function" in settings.get("training", ())
-        scenario = DEFAULT_SCENARIO if has_function else DEFAULT_SCENARIO | DEFAULT_TRAINING
     settings = dict(convert_objects(settings, objects))
     if isinstance(scenario, Path):
         path = resolve_scenario_name(scenario)
         document = read_document(path)
     else:
         path = Path("scenario")
-        document = parse_yaml(_dump(convert_objects(scenario, objects)), "", fixed_place="scenario")
+        content = DEFAULT_SCENARIO if scenario is None else convert_objects(scenario, objects)
+        document = _make_document(content, "scenario")
+    has_function = "training.function" in settings or "function" in (settings.get("training") or ())
+    if scenario is None and not has_function:
+        place = DefaultPlace("scenario")
+        defaults = [make_setting(key, value, place) for key, value in DEFAULT_TRAINING.items()]
+        document = apply_overrides(document, defaults)
     data = datasets["data"]
+    twins: list[str] = []
     if holds_datasets(data):
-        data, names = describe_datasets(datasets, document.value, settings.get("topology"))
-        settings |= names
-    given = {key: settings.pop(key, None) for key in ("model", "task")}
-    given["data"] = convert_objects(data, objects, "data")
-    sections = {key: part for key, part in given.items() if part is not None}
-    overrides = [*_write_overrides(sections, merge=resume), *_write_overrides(settings)]
+        data, twins = describe_datasets(datasets, document.value)
+    sections = {key: settings.pop(key, None) for key in ("model", "task")}
+    sections["data"] = convert_objects(data, objects, "data")
+    overrides: list[Setting] = []
+    for key, section in sections.items():
+        if resume and isinstance(section, Mapping):
+            overrides += _list_keyword_settings(
+                {f"{key}.{name}": section[name] for name in section}
+            )
+        elif section is not None:
+            overrides += _list_keyword_settings({key: section})
+    overrides += _list_keyword_settings(settings)
+    if twins:
+        overrides += _list_twin_names(twins, apply_overrides(document, overrides))
     with use_in_memory_document(path, document), provide_objects(objects):
         yield path, overrides
 
@@ -107,23 +134,28 @@ def _check_datasets(datasets: Mapping[str, object], *, has_scenario: bool) -> No
         raise UsageError(codes.INVALID_OPTIONS, "neither data nor a scenario was given", fix=fix)
 
 
-def _write_overrides(
-    settings: Mapping[str, object], prefix: str = "", *, merge: bool = False
-) -> Iterator[str]:
-    """Yield the settings as KEY=VALUE overrides in the format of `--set`.
-
-    A mapping with the key `use` replaces its whole section, unless `merge` is true.
-    """
-    for key, value in settings.items():
-        if isinstance(value, Mapping) and value and (merge or "use" not in value):
-            yield from _write_overrides(value, f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}={_dump(value)}"
+def _list_keyword_settings(keywords: Mapping[str, object]) -> Iterator[Setting]:
+    """Yield the settings of keywords, whose names may be dotted keys such as "training.lr"."""
+    for key, value in keywords.items():
+        yield from list_settings(_make_document(value, KEYWORD_PLACE), tuple(key.split(".")))
 
 
-def _dump(value: object) -> str:
-    """Return a value as JSON, which is YAML too."""
-    return json.dumps(value, default=_convert_to_plain, ensure_ascii=False)
+def _list_twin_names(twins: list[str], document: Document) -> Iterator[Setting]:
+    """Yield the settings that name the twins after the datasets, also in a variant's own graph."""
+    topologies: dict[KeyPath, object] = {("topology",): document.value.get("topology")}
+    for name, variant in split_variants(document).items():
+        own = variant.value.get("topology") if isinstance(variant.value, dict) else None
+        if isinstance(own, str) or (isinstance(own, dict) and "use" in own):
+            topologies["variants", name, "topology"] = own
+    for path, topology in topologies.items():
+        if keys := name_twins(twins, topology):
+            yield from list_settings(_make_document(keys, KEYWORD_PLACE), path)
+
+
+def _make_document(value: object, place: str) -> Document:
+    """Return plain Python values as a document, which passes the checks of a scenario file."""
+    text = json.dumps(value, default=_convert_to_plain, ensure_ascii=False)  # JSON is YAML too
+    return parse_yaml(text, "", fixed_place=place)
 
 
 def _convert_to_plain(value: object) -> object:

@@ -11,11 +11,11 @@ from p2pftl.core.errors import UsageError
 from p2pftl.experiments.comparison.run_matrix import Bound, Variant
 from p2pftl.learning.batching import samples_seen
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.methods import METHODS, identify_method
+from p2pftl.scenario.parsing.overrides import make_setting
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import Plan, compile_plan
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.serialize import dump_method, dump_scenario
+from p2pftl.scenario.serialize import dump_scenario
 
 LOCAL_VARIANT = "local"
 POOLED_VARIANT = "pooled"
@@ -35,7 +35,7 @@ def add_reference_variants(rows: Sequence[Variant], file: Path) -> list[Variant]
     """
     variants = []
     for row in rows:
-        if row.name in BOUNDS and identify_method(dump_method(row.scenario)) != row.name:
+        if row.name in BOUNDS and row.scenario.method != row.name:
             raise UsageError(
                 codes.UNFAIR_BOUND,
                 f"with --bounds, the variant {row.name} must have method: {row.name}, because "
@@ -50,9 +50,13 @@ def add_reference_variants(rows: Sequence[Variant], file: Path) -> list[Variant]
 def make_reference_variant(name: str, scenario: Scenario, file: Path) -> Variant:
     """Build the `local` or `pooled` reference variant of a scenario loaded from `file`."""
     document = parse_yaml(dump_scenario(scenario), str(file), fixed_place=str(file))
-    bound = load_scenario(file, document=document, method=name)
-    summary = METHODS[name].summary
-    return Variant(name, bound, summary, BOUNDS[name], match_budget=name == POOLED_VARIANT)
+    # A bound trains in the plain way, like the local-only baseline of a run.
+    bound = load_scenario(
+        file, [make_setting("algorithm", None, "")], document=document, method=name
+    )
+    # The saved scenario does not show which values were presets, and so are still to be tuned.
+    bound = replace(bound, head_presets=scenario.head_presets)
+    return Variant(name, bound, bound=BOUNDS[name], match_budget=name == POOLED_VARIANT)
 
 
 def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -29,6 +29,7 @@ from p2pftl.experiments.comparison.analysis.run_results import (
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.analysis.targets import parse_target
 from p2pftl.experiments.comparison.bounds import add_reference_variants, apply_seed
+from p2pftl.experiments.comparison.differences import check_variants_differ, describe_variants
 from p2pftl.experiments.comparison.fairness_checks import check_fairness
 from p2pftl.experiments.comparison.methods import load_methods
 from p2pftl.experiments.comparison.output import html_report, result_files
@@ -50,6 +51,8 @@ from p2pftl.experiments.comparison.run_matrix import (
     load_variants,
     select_variants,
 )
+from p2pftl.experiments.comparison.setting_notes import list_setting_notes
+from p2pftl.experiments.comparison.trained_head import choose_head_loss, choose_head_tuning
 from p2pftl.experiments.comparison.tuning import (
     TrialResult,
     choose_settings,
@@ -63,7 +66,9 @@ from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.gpu_allocation import GpuAllocator
 from p2pftl.scenario.ignored_settings import list_ignored_settings
+from p2pftl.scenario.load import ScenarioLayers
 from p2pftl.scenario.methods import METHODS
+from p2pftl.scenario.parsing.overrides import Override, Setting, make_setting
 from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.pretraining import measure_backbone_bytes
 from p2pftl.scenario.sections import TuningSection
@@ -84,7 +89,7 @@ class ComparisonOptions:
     """Options of a comparison or a sweep, as given on the command line.
 
     Attributes:
-        settings: changes to the scenario as KEY=VALUE
+        settings: changes to the scenario, which come before those of a variant
         seeds: a number of seeds, or a list: "5" or "1,4,9"
         jobs: number of parallel runs; by default 1 on Ray, else one per core if the GPUs have room
         executor: executor of each run, "local" or "ray"
@@ -102,7 +107,7 @@ class ComparisonOptions:
     """
 
     file: Path
-    settings: Sequence[str] = ()
+    settings: Sequence[Override] = ()
     seeds: str | None = None
     jobs: int | None = None
     executor: str = "local"
@@ -158,7 +163,8 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
         # Per-variant tuning values belong to the file's variants. They would give an advantage to a
         # method that has the same name.
         tuning = replace(tuning, variants={})
-    rows = _load_rows(_apply_folds(options), tuning)
+    rows = _load_rows(options, tuning)
+    tunings = _choose_tunings(options, rows, tuning)
     metric, target = parse_target(options.target, rows[0].scenario.all_metrics)
     baseline = _choose_baseline(rows, options)
     selected_twins = _select_twins(options, rows)
@@ -166,6 +172,8 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
         _require_two_twins(selected_twins, rows[0])
     count = 1 if options.folds else DEFAULT_SEED_COUNT
     seeds = choose_seeds(options.file, options.settings, options.seeds, options.axes, count)
+    tuning_seed = tuning.seed if tuning else TuningSection.seed
+    rows = [replace(row, scenario=choose_head_loss(row.scenario, tuning_seed)) for row in rows]
     name = scenario.name
     out = options.out or Path("runs") / f"{name}-{'sweep' if options.axes else 'compare'}"
     with (
@@ -175,8 +183,8 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
     ):
         comparison = _Comparison(options, rows, baseline, out, lock, interrupts, make_display, log)
         try:
-            if tuning is not None:
-                comparison.run_tuning_trials(tuning)
+            if tunings:
+                comparison.run_tuning_trials(tunings)
             comparison.execute_pending_runs(seeds)
         except KeyboardInterrupt:
             comparison.interrupted = True
@@ -193,6 +201,7 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
             comparison.failed,
             options.command or _format_command(options, out),
             comparison.trials,
+            list_setting_notes(comparison.rows, comparison.trials),
         )
         results = ComparisonResults(
             comparison.rows,
@@ -213,14 +222,25 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
         return log_outcome(outcome)
 
 
-def _apply_folds(options: ComparisonOptions) -> ComparisonOptions:
+def _choose_tunings(
+    options: ComparisonOptions, rows: Sequence[Variant], stated: TuningSection | None
+) -> dict[str, TuningSection]:
+    """Return the search of each tuned variant. A stated `tune`, even null, holds for all."""
+    has_tune = ScenarioLayers(options.file, options.settings).is_stated("tune")
+    searches = {row.name: stated if has_tune else choose_head_tuning(row.scenario) for row in rows}
+    return {name: search for name, search in searches.items() if search}
+
+
+def _list_fold_settings(folds: str | None) -> list[Setting]:
     """Translate --folds into scenario settings, or raise E613 if its value is invalid."""
-    if (folds := options.folds) is None:
-        return options
+    if folds is None:
+        return []
     if folds != "sites" and not (folds.isdecimal() and 2 <= int(folds) <= 1000):
         problem = f"--folds {folds} is neither a number from 2 to 1000 nor sites"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="for example --folds 5")
-    return replace(options, settings=[*options.settings, f"data.folds={folds}", "data.fold=1"])
+    value = folds if folds == "sites" else int(folds)
+    place = f"folds {folds}"
+    return [make_setting("data.folds", value, place), make_setting("data.fold", 1, place)]
 
 
 def _require_two_twins(selected: TwinSelection, row: Variant) -> None:
@@ -243,12 +263,13 @@ def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list
         problem = "--grid cannot be combined with --methods or --variants"
         fix = "make the methods an axis of the grid, such as --grid method=gossip,fedavg"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
+    folds = _list_fold_settings(options.folds)
     if options.axes:
-        rows = expand_grid(options.file, options.settings, options.axes)
+        rows = expand_grid(options.file, options.settings, options.axes, folds)
     elif options.methods is not None:
-        rows = load_methods(options.file, options.settings, options.methods)
+        rows = load_methods(options.file, options.settings, options.methods, folds)
     else:
-        rows = load_variants(options.file, options.settings, options.variants)
+        rows = load_variants(options.file, options.settings, options.variants, folds)
         written = read_document(options.file).value.get("variants") or ()
         names = [*(row.name for row in rows), *written, *METHODS]
         if tuning:
@@ -258,6 +279,7 @@ def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list
             rows = select_variants(rows, options.variants)
     if any(row.scenario.privacy for row in rows):  # all variants must test the same patients
         rows = [replace(row, scenario=row.scenario.with_private_split()) for row in rows]
+    check_variants_differ(rows, tuning)
     return add_reference_variants(rows, options.file) if options.bounds else rows
 
 
@@ -286,8 +308,11 @@ class _Comparison:
     trials: Sequence[TrialResult] = ()
     interrupted: bool = False
 
-    def run_tuning_trials(self, tuning: TuningSection) -> None:
+    def run_tuning_trials(self, tunings: Mapping[str, TuningSection]) -> None:
         """Run the tuning trials, and give each variant the settings of its best trial.
+
+        Args:
+            tunings: the search of each variant that is tuned. All searches have the same seed.
 
         Raises:
             KeyboardInterrupt: if the user interrupts
@@ -295,10 +320,12 @@ class _Comparison:
         """
         folder = self.out / TUNING_FOLDER
         with self.interrupts.allow_interrupts():
-            trials = [trial for row in self.rows for trial in make_trials(row, tuning, folder)]
-            specs = build_run_specs(
-                [trial.variant for trial in trials], [tuning.seed], folder, apply_seed
-            )
+            rows = [row for row in self.rows if row.name in tunings]
+            trials = [
+                trial for row in rows for trial in make_trials(row, tunings[row.name], folder)
+            ]
+            seeds = [tunings[rows[0].name].seed]
+            specs = build_run_specs([trial.variant for trial in trials], seeds, folder, apply_seed)
         self._run_missing(specs, "validation")
         self.failed.clear()  # a diverged trial does not make the comparison degraded
         self.rows, self.trials = choose_settings(self.rows, trials, specs)
@@ -312,6 +339,7 @@ class _Comparison:
             P2pftlError: if a run cannot be planned or started
         """
         with self.interrupts.allow_interrupts():
+            self.rows = describe_variants(self.rows, self.baseline)
             self._plan_runs(seeds)
         _write_comparison_file(self.out, self.options, self.rows, seeds, self.baseline)
         self._run_missing(self.all_specs)
@@ -394,10 +422,9 @@ class _Comparison:
                 notes += [
                     f"ignores settings: {note}" for note in list_ignored_settings(row.scenario)
                 ]
-            if self.trials and not any(
-                item.chosen and item.trial.name == row.name for item in self.trials
-            ):
-                notes.append("is not tuned: none of its trials finished")
+            trials = [item for item in self.trials if item.trial.name == row.name]
+            if trials and not any(item.chosen for item in trials):
+                notes.append("is not tuned: none of its trials gave a validation score")
 
     def _source_failed(self, spec: RunSpec) -> bool:
         """Return whether a run's source task failed, and if so record the run as failed."""
@@ -541,7 +568,7 @@ def _write_comparison_file(
     content = {
         "kind": options.kind,
         "scenario": str(options.file),
-        "settings": list(options.settings),
+        "settings": [setting for setting in options.settings if isinstance(setting, str)],
         "grid": list(options.axes),
         "variants": {row.name: row.description for row in rows},
         "seeds": list(seeds),

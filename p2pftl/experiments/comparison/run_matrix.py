@@ -12,7 +12,7 @@ import math
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain, product
+from itertools import product
 from pathlib import Path
 from typing import Any, Literal
 
@@ -25,7 +25,6 @@ from p2pftl.core.errors import (
     suggest_name,
 )
 from p2pftl.core.plugins.policy_files import copy_policy_files
-from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.experiments.comparison.grid_points import (
     format_grid_settings,
     format_grid_value,
@@ -40,23 +39,16 @@ from p2pftl.experiments.runner.run_folder import (
     SOURCE_FOLDER,
 )
 from p2pftl.reporting.results import summary
-from p2pftl.scenario.load import (
-    BASE,
-    MAX_NAME_LENGTH,
-    MAX_VARIANTS,
-    load_source_task,
-    load_with_variants,
-)
-from p2pftl.scenario.methods import (
-    METHODS,
-    describe_method,
-    identify_method,
-)
-from p2pftl.scenario.parsing.overrides import apply_overrides, set_value
-from p2pftl.scenario.parsing.yaml_text import Document, read_document
+from p2pftl.scenario.load import BASE, MAX_VARIANTS, ScenarioLayers, load_source_task
+from p2pftl.scenario.methods import CUSTOM_METHOD, list_swapped_policies, name_method
+from p2pftl.scenario.parsing.error_messages import format_key_path
+from p2pftl.scenario.parsing.overrides import Override, Setting, make_setting, parse_override
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import NAME_PATTERN, Scenario
-from p2pftl.scenario.serialize import dump_method, dump_scenario
+from p2pftl.scenario.serialize import dump_scenario
+
+NAMED_POLICIES = ("cloud", "exchange", "knowledge", "algorithm", "aggregator")
+"""Keys whose swapped policy becomes a part of the name of a scenario's own row."""
 
 DEFAULT_SEED_COUNT = 3
 Bound = Literal["", "lower", "upper"]
@@ -68,11 +60,14 @@ class Variant:
 
     Attributes:
         scenario: the variant's scenario; the seed is set for each run
+        description: the settings in which it differs from the baseline, see `describe_variants`
         bound: "lower" for the local-only bound, "upper" for the pooled bound, otherwise empty
         match_budget: whether its training steps are set for each seed, so that it sees as many
             images as all twins together
         grid_point: in a sweep, name and value of each axis
         caveats: descriptions of the settings that differ from those of the first method
+        notes: the stated settings that the variant replaces or leaves out, as phrases
+        is_base: whether this is the scenario itself, which the user has not named
     """
 
     name: str
@@ -82,6 +77,8 @@ class Variant:
     match_budget: bool = False
     grid_point: tuple[tuple[str, str], ...] = ()
     caveats: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    is_base: bool = False
 
 
 @dataclass(frozen=True)
@@ -178,66 +175,92 @@ class RunSpec:
             ) from error
 
 
-def load_variants(file: Path, settings: Sequence[str], names: str | None = None) -> list[Variant]:
+def load_variants(
+    file: Path,
+    settings: Sequence[Override],
+    names: str | None = None,
+    last: Sequence[Setting] = (),
+) -> list[Variant]:
     """Return the variants of a scenario file.
 
-    The unchanged scenario comes first, under the name of its method, such as `gossip` or
-    `gossip-lda`. If the file has a variant without changes, that variant is used instead.
+    The scenario itself comes first, under the name of its method, such as `gossip` or
+    `gossip-krum`. It is left out if a variant stands for it: one without changes, or one that
+    names the scenario's method and changes nothing.
 
     Args:
-        settings: changes as KEY=VALUE, made in every variant
+        settings: changes such as "rounds=5", which come before those of a variant
         names: comma-separated names of the variants that `settings` must suit, by default all
+        last: changes that come after those of a variant
 
     Raises:
         P2pftlError: if the scenario or a variant is invalid
     """
-    running = None if names is None else [part.strip() for part in names.split(",")]
-    unchanged, changed = load_with_variants(file, settings, running=running)
-    variants = []
-    if all(unchanged.variants.values()):
-        scenario = _prepare_run_scenario(unchanged, file, settings)
-        variants.append(Variant(_name_after_method(unchanged), scenario, _describe(scenario)))
-    for name, changes in unchanged.variants.items():
-        variants.append(
-            Variant(
-                _check_variant_name(name),
-                _prepare_run_scenario(changed[name], file, settings),
-                ", ".join(f"{key}: {_summarize_value(value)}" for key, value in changes.items())
-                or _describe(changed[name]),
-            )
-        )
-    return variants
+    layers = ScenarioLayers(file, settings)
+    running = [BASE, *layers.variants]
+    if names is not None:
+        chosen = [part.strip() for part in names.split(",")]
+        running = [name if name in layers.variants else BASE for name in chosen]
+    base, scenarios = layers.load_with_variants(running, last)
+    own = make_variant(_name_after_method(base), base, layers, [])
+    variants = [
+        make_variant(name, scenario, layers, layers.variants[name])
+        for name, scenario in scenarios.items()
+    ]
+    if any(_stands_for_base(row, layers.variants[row.name], own) for row in variants):
+        return variants
+    return [replace(own, is_base=True), *variants]
 
 
-def load_variant(file: Path, settings: Sequence[str], method: str | None = None) -> Scenario:
-    """Load the scenario for one method or grid point, ignoring the file's variants.
+def _stands_for_base(row: Variant, changes: Sequence[Setting], base: Variant) -> bool:
+    if not any(setting.path == ("method",) for setting in changes):
+        return not changes
+    own = base.scenario
+    return replace(row.scenario, name=own.name, method=own.method, seed=own.seed) == own
 
-    Args:
-        settings: overrides as KEY=VALUE; with `method`, those that would alter it are ignored
+
+def make_variant(
+    name: str, scenario: Scenario, layers: ScenarioLayers, changes: Sequence[Setting]
+) -> Variant:
+    """Return the row of a comparison for a scenario that was loaded from `layers` with `changes`.
+
+    Models are saved only if the user asks for it, since there are many runs.
+
+    Raises:
+        ScenarioError: E125 if the name cannot be a folder name
+        UsageError: E613 if `changes` set the seed
     """
-    settings = [text for text in settings if not text.startswith("variants")]
-    variants = {} if method is None else {method: {"method": method}}
-    place = f"method {method}"
-    document = set_value(read_document(file), ("variants",), Document(variants, {}, {}), place)
-    scenario, switched = load_with_variants(
-        file, settings, running=[method or BASE], document=document
+    for setting in changes:
+        if setting.path == ("seed",):
+            problem = f"{name} sets the seed, but a comparison gives all variants the same seeds"
+            fix = "list them in `seeds`"
+            raise UsageError(codes.INVALID_OPTIONS, problem, where=setting.place, fix=fix)
+    # A limited site is compared with training alone. A closed-form classifier always does that.
+    is_closed_form = scenario.knowledge and scenario.knowledge.has_closed_form_head
+    lacks_local = scenario.exchanges_models and not (is_closed_form and scenario.task.is_classifier)
+    prepared = replace(
+        pin_pretrained_model(scenario),
+        local_baseline=lacks_local and bool(scenario.data.labelled_patients),
+        transfer_baseline=False,
+        variants={},
+        seeds=(),
+        tune=None,
+        models=scenario.models if layers.is_stated("models", changes) else "none",
+        seed_chosen=False,
     )
-    return _prepare_run_scenario(scenario if method is None else switched[method], file, settings)
-
-
-def _describe(scenario: Scenario) -> str:
-    values = dump_method(scenario)
-    method = METHODS.get(identify_method(values))
-    return method.summary if method else describe_method(values)
+    replaced = [
+        f"replaces {format_key_path(setting.path)} ({setting.place})"
+        for setting in layers.list_replaced_overrides(changes)
+    ]
+    return Variant(_check_variant_name(name), prepared, notes=(*replaced, *scenario.load_notes))
 
 
 def _name_after_method(scenario: Scenario) -> str:
-    """Return an unused variant name based on the scenario's method and added policies."""
-    name = identify_method(dump_method(scenario))
-    presets = METHODS[name].presets if name in METHODS else {}
-    for key in ("knowledge", "algorithm"):
-        if (policy := getattr(scenario, key)) and key not in presets:
-            name += f"-{get_policy_name(policy).rpartition(':')[2]}"
+    """Return an unused variant name based on the scenario's method and swapped policies."""
+    name = name_method(scenario)
+    if name != CUSTOM_METHOD:
+        swapped = list_swapped_policies(scenario)
+        policies = [swapped[key] for key in NAMED_POLICIES if key in swapped]
+        name = "-".join([name, *policies])
     while name in scenario.variants:
         name += "-default"
     return name
@@ -261,13 +284,16 @@ def select_variants(variants: Sequence[Variant], names: str) -> list[Variant]:
     return [by_name[name] for name in chosen]
 
 
-def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> list[Variant]:
+def expand_grid(
+    file: Path, settings: Sequence[Override], axes: Sequence[str], last: Sequence[Setting] = ()
+) -> list[Variant]:
     """Return one variant for each point of a grid.
 
     Args:
-        settings: changes as KEY=VALUE, made at every point
+        settings: changes such as "rounds=5", which come before those of a point
         axes: axes of the grid as "key=1,2,3", or "key,other=[1,4],[2,2]" for keys that change
             together
+        last: changes that come after those of a point
 
     Raises:
         UsageError: E613 if an axis cannot be parsed, two points are equal, or there are too many
@@ -282,14 +308,12 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
             where="--grid",
             fix="give fewer values",
         )
+    layers = ScenarioLayers(file, settings)
     variants = []
     for point in product(*parsed_axes):
-        changes = format_grid_settings(point)
-        method = dict(chain(*point)).get("method")
-        scenario = load_variant(file, [*settings, *_drop_method(changes)], method)
-        name = _check_variant_name(name_grid_point(point))
-        stem = scenario.name.removesuffix(f"-{method}")
-        scenario = replace(scenario, name=f"{stem}-{name}"[:MAX_NAME_LENGTH])
+        changes = [parse_override(text, "--grid") for text in format_grid_settings(point)]
+        name = name_grid_point(point)
+        scenario = layers.load([layers.overrides, changes, last], name, kind="grid point")
         grid_point = tuple(
             (
                 " and ".join(key for key, _ in step),
@@ -297,7 +321,8 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
             )
             for step in point
         )
-        variants.append(Variant(name, scenario, ", ".join(changes), grid_point=grid_point))
+        row = make_variant(name, scenario, layers, changes)
+        variants.append(replace(row, grid_point=grid_point))
     if len({variant.name for variant in variants}) < len(variants):
         raise UsageError(
             codes.INVALID_OPTIONS,
@@ -309,7 +334,9 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
     return variants
 
 
-def load_first_grid_point(file: Path, settings: Sequence[str], axes: Sequence[str]) -> Scenario:
+def load_first_grid_point(
+    file: Path, settings: Sequence[Override], axes: Sequence[str]
+) -> Scenario:
     """Load the scenario with the settings of the first grid point.
 
     The scenario file alone may be invalid without the keys that the grid sets. Settings that suit
@@ -322,19 +349,17 @@ def load_first_grid_point(file: Path, settings: Sequence[str], axes: Sequence[st
         P2pftlError: if the scenario is invalid
     """
     first_point = next(product(*map(parse_grid_axis, axes)))
-    changes = _drop_method(format_grid_settings(first_point))
+    changes = [parse_override(text, "--grid") for text in format_grid_settings(first_point)]
     # The variants are removed last, because a setting may change one key of a variant's policy.
-    return load_with_variants(file, [*settings, *changes, "variants={}"], running=())[0]
-
-
-def _drop_method(changes: Sequence[str]) -> list[str]:
-    """Remove `method=...` from grid settings, since the method is applied separately."""
-    return [text for text in changes if not text.startswith("method=")]
+    layers = ScenarioLayers(file, [*settings, make_setting("variants", {}, "")])
+    if changes:
+        return layers.load([layers.overrides, changes])
+    return layers.load_with_variants(running=())[0]
 
 
 def choose_seeds(
     file: Path,
-    settings: Sequence[str],
+    settings: Sequence[Override],
     requested: str | None,
     axes: Sequence[str] = (),
     default_count: int = DEFAULT_SEED_COUNT,
@@ -443,28 +468,6 @@ def _build_source_run(scenario: Scenario, out: Path) -> RunSpec | None:
     return RunSpec(f"{SOURCE_FOLDER}/{name}", scenario.seed, task, dump_scenario(task), folder)
 
 
-def _prepare_run_scenario(scenario: Scenario, file: Path, settings: Sequence[str]) -> Scenario:
-    """Adapt a scenario for a single run of a comparison, removing its variants and seed list.
-
-    Models are saved only if the file or the settings ask for it, since there are many runs.
-    """
-    has_models = "models" in apply_overrides(read_document(file), settings).value
-    models = scenario.models if has_models else "none"
-    # A limited site is compared with training alone. A closed-form classifier always does that.
-    is_closed_form = scenario.knowledge and scenario.knowledge.has_closed_form_head
-    lacks_local = scenario.exchanges_models and not (is_closed_form and scenario.task.is_classifier)
-    return replace(
-        pin_pretrained_model(scenario),
-        local_baseline=lacks_local and bool(scenario.data.labelled_patients),
-        transfer_baseline=False,
-        variants={},
-        seeds=(),
-        tune=None,
-        models=models,
-        seed_chosen=False,
-    )
-
-
 def _check_variant_name(name: str) -> str:
     if not NAME_PATTERN.fullmatch(name):
         raise ScenarioError(
@@ -473,23 +476,6 @@ def _check_variant_name(name: str) -> str:
             fix="use up to 64 letters, digits, '.', '_' and '-'",
         )
     return name
-
-
-def _summarize_value(value: object) -> str:
-    """Format a scenario value for display, such as "dirichlet (alpha 0.5)"."""
-    if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_summarize_value, value))}]" if value else "none"
-    if isinstance(value, bool):
-        return str(value).lower()
-    if not isinstance(value, Mapping):
-        return "none" if value is None else str(value)
-    name = str(value.get("use", ""))
-    others = ", ".join(
-        f"{key} {_summarize_value(part)}" for key, part in value.items() if key != "use"
-    )
-    if not others:
-        return name or "{}"
-    return f"{name} ({others})" if name else f"({others})"
 
 
 def list_grid_axes(points: Iterable[Variant]) -> dict[str, list[str]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
@@ -15,10 +14,10 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.metrics import Metric
 from p2pftl.core.plugins.policy_files import copy_policy_files
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.experiments.comparison.grid_points import format_grid_point
 from p2pftl.experiments.comparison.run_matrix import RunSpec, Variant
 from p2pftl.reporting.results.table import Table
 from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.parsing.overrides import make_setting
 from p2pftl.scenario.sections import TuningSection
 from p2pftl.scenario.serialize import dump_scenario
 
@@ -67,7 +66,7 @@ def make_trials(variant: Variant, tuning: TuningSection, folder: Path) -> list[T
     trials = []
     metric = measured[tuning.metric] if tuning.metric else measured.leading
     for number, point in enumerate(_choose_points(variant.name, tuning), 1):
-        settings = [f"{key}={json.dumps(value)}" for key, value in point.items()]
+        settings = [make_setting(key, value, "tune") for key, value in point.items()]
         name = f"{variant.name}-{number}"
         changed = replace(variant, name=name, scenario=load_scenario(file, settings))
         trials.append(Trial(variant.name, point, changed, metric))
@@ -92,14 +91,10 @@ def choose_settings(
         sign = 1 if finished[0].trial.metric.higher_is_better else -1
         best = max(finished, key=lambda item: (sign * (item.value or 0.0), -(item.loss or 0.0)))
         results[results.index(best)] = replace(best, chosen=True)
-        words = format_grid_point(best.trial.point.items())
-        tuned.append(
-            replace(
-                variant,
-                scenario=best.trial.variant.scenario,
-                description=f"{variant.description}; tuned: {words}",
-            )
-        )
+        presets = variant.scenario.head_presets
+        untuned = {key: value for key, value in presets.items() if key not in best.trial.point}
+        scenario = replace(best.trial.variant.scenario, head_presets=untuned)
+        tuned.append(replace(variant, scenario=scenario))
     return tuned, results
 
 

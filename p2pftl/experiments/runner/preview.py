@@ -22,10 +22,8 @@ from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.experiments.runner.wall_time import describe_wall_time
 from p2pftl.reporting.results.profiles import Profiles
 from p2pftl.scenario.federation import Federation, build_federation, profile_twins
-from p2pftl.scenario.methods import describe_method
 from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.serialize import dump_method
 
 TRIAL_MODULE = "p2pftl.experiments.runner.timing_trial"  # imports about as much as an actor
 
@@ -45,7 +43,6 @@ class PlanPreview:
     """
 
     planned: RunPlanned
-    method: str
     packing: str
     security: str
     cache: str
@@ -80,13 +77,10 @@ def preview_plan(scenario: Scenario) -> PlanPreview:
     packing = plan.assign_worker_processes(cores, list_gpus()).reason
     filters = "on" if scenario.filters_updates else "off"
     security = f"{scenario.security.describe()}; update filter {filters}"
-    method = describe_method(dump_method(scenario))
     cache = plan.describe_cache()
     # other sources may have to make their images first, which takes long
     profiles = profile_twins(plan, with_pixels=isinstance(scenario.data.source, SiteSource))
-    return PlanPreview(
-        planned, method, packing, security, cache, profiles, wall_time, memory, federation
-    )
+    return PlanPreview(planned, packing, security, cache, profiles, wall_time, memory, federation)
 
 
 def _run_trial(

@@ -86,6 +86,7 @@ class RunSummary:
         honest = {row.name: twins[row.name] for row in run_state.honest_twin_statuses}
         content: SummaryDict = {
             "name": run_state.plan.name if run_state.plan else "",
+            "method": run_state.plan.method if run_state.plan else "",
             "seed": run_state.plan.seed if run_state.plan else None,
             "digest": digest,
             "executor": executor,

@@ -1,89 +1,113 @@
-"""Override the values of a scenario file with `--set` options or with a variant.
+"""Change the values of a scenario file with `--set` options, Python keywords or a variant.
 
-An error about an overridden value points at the option or variant that set it.
+Each of these becomes a list of `Setting`s. An error about a changed value points at the option,
+argument or variant that set it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, parse_yaml
 
 
-def apply_overrides(document: Document, overrides: Sequence[str]) -> Document:
-    """Apply changes such as "training.lr=0.1" in order.
+class Setting(NamedTuple):
+    """A new value for one key of a scenario.
+
+    Attributes:
+        place: the file location, option or argument that states the key
+    """
+
+    path: KeyPath
+    new: Document
+    place: str
+
+
+Override = Setting | str
+"""A setting, or the text KEY=VALUE of a `--set` option."""
+
+
+def make_setting(key: str, value: object, place: str) -> Setting:
+    """Return the setting that gives a plain value to a dotted key, such as "training.lr"."""
+    return Setting(tuple(key.split(".")), Document(value, {(): place}, {}), place)
+
+
+def parse_override(override: Override, option: str = "--set") -> Setting:
+    """Parse a change such as "training.lr=0.1". A `Setting` is returned as it is.
 
     The value is YAML, with lists and mappings in flow style. Entries of a list are numbered from 0:
     "incidents.0.at=5".
 
     Raises:
-        ScenarioError: E105 if an override is not KEY=VALUE, E109 if there is no such key, and the
-            errors of `parse_yaml`
+        ScenarioError: E105 if the text is not KEY=VALUE, and the errors of `parse_yaml`
     """
-    for text in overrides:
-        shown = " ".join(text.split())
-        place = f"--set {shown if len(shown) <= 80 else shown[:77] + '...'}"
-        key, equals, value = text.partition("=")
-        path = tuple(key.strip().split("."))
-        if not equals or not all(path):
-            raise ScenarioError(
-                codes.SYNTAX_ERROR,
-                "an override must be KEY=VALUE",
-                where=place,
-                fix="for example --set training.lr=0.01",
-            )
-        document = set_value(document, path, parse_yaml(value, "--set", fixed_place=place), place)
+    if isinstance(override, Setting):
+        return override
+    shown = " ".join(override.split())
+    place = f"{option} {shown if len(shown) <= 80 else shown[:77] + '...'}"
+    key, equals, value = override.partition("=")
+    path = tuple(key.strip().split("."))
+    if not equals or not all(path):
+        raise ScenarioError(
+            codes.SYNTAX_ERROR,
+            "an override must be KEY=VALUE",
+            where=place,
+            fix=f"for example {option} training.lr=0.01",
+        )
+    return Setting(path, parse_yaml(value, option, fixed_place=place), place)
+
+
+def list_settings(changes: Document, path: KeyPath = ()) -> Iterator[Setting]:
+    """Yield the settings that merge `changes` into a scenario, at the key path `path`.
+
+    Mappings are merged, other values are replaced. A mapping that is empty or names a policy
+    (`use`) replaces the whole value, so that no key of the former policy is left.
+    """
+    value = changes.value
+    if path and (not isinstance(value, dict) or not value or "use" in value):
+        yield Setting(path, changes, changes.get_file_location((), key=True))
+        return
+    for key, part in value.items():
+        yield from list_settings(_extract_document(changes, (key,), part), (*path, key))
+
+
+def apply_overrides(document: Document, overrides: Iterable[Override]) -> Document:
+    """Apply changes to a document in order.
+
+    Raises:
+        ScenarioError: the errors of `parse_override` and `set_value`
+    """
+    for setting in map(parse_override, overrides):
+        document = set_value(document, *setting)
     return document
 
 
-def select_overrides(overrides: Sequence[str], changes: Document) -> list[str]:
-    """Return the overrides, except those inside a section that the variant sets to null."""
-
-    def is_switched_off(text: str) -> bool:
-        value = changes.value
-        for key in text.partition("=")[0].strip().split(".")[:-1]:
-            value = value.get(key, {}) if isinstance(value, dict) else value
-        return value is None
-
-    return [text for text in overrides if not is_switched_off(text)]
+def get_value(value: Any, path: KeyPath, default: object = None) -> Any:
+    """Return the entry of nested mappings and lists at a key path, or `default` without one."""
+    for key in _number_list_keys(value, path):
+        has_index = isinstance(value, list) and isinstance(key, int) and key < len(value)
+        if not (has_index or (isinstance(value, dict) and key in value)):
+            return default
+        value = value[key]
+    return value
 
 
-def split_variants(document: Document) -> tuple[Document, dict[str, Document]]:
-    """Split a document into the base scenario and the changes of each variant."""
+def split_variants(document: Document) -> dict[str, Document]:
+    """Return the changes of each variant of a document, by name."""
     variants = document.value.get("variants")
     if not isinstance(variants, dict):
-        return document, {}
-    rest = {key: value for key, value in document.value.items() if key != "variants"}
-    base = Document(rest, {}, {})
+        return {}
     changes = {name: Document(value, {}, {}) for name, value in variants.items()}
     for path, place in document.places.items():
-        part, below = _select_part(path, base, changes)
-        part.places[below] = place
+        if path[:1] == ("variants",) and len(path) > 1:
+            changes[str(path[1])].places[path[2:]] = place
     for path, place in document.keys.items():
-        part, below = _select_part(path, base, changes)
-        part.keys[below] = place
-    return base, changes
-
-
-def _select_part(
-    path: KeyPath, base: Document, changes: dict[str, Document]
-) -> tuple[Document, KeyPath]:
-    """Return the document (base scenario or variant) that holds a key, and the key's path in it."""
-    if path[:1] == ("variants",) and len(path) > 1:
-        return changes[str(path[1])], path[2:]
-    return base, path
-
-
-def merge_variant(document: Document, changes: Document) -> Document:
-    """Apply the changes of a variant to the document.
-
-    Mappings are merged, other values are replaced. A mapping that names a policy (`use`) replaces
-    the whole value, so that no key of the former policy is left.
-    """
-    return _merge_value(document, changes, (), (), changes.value)
+        if path[:1] == ("variants",) and len(path) > 1:
+            changes[str(path[1])].keys[path[2:]] = place
+    return changes
 
 
 def drop_cloud_incidents(document: Document) -> Document:
@@ -112,28 +136,10 @@ def _concerns_cloud(incident: object) -> bool:
     return incident.get("twin") == "cloud" or (isinstance(link, list) and "cloud" in link)
 
 
-def _merge_value(
-    target: Document, source: Document, at: KeyPath, path: KeyPath, value: object
-) -> Document:
-    """Recursively merge a value from one YAML document into another.
-
-    `at` is the value's key path in `source`, and `path` is its key path in `target`.
-    """
-    if not isinstance(value, dict) or (path and "use" in value):
-        part = _extract_document(source, at, value)
-        return set_value(target, path, part, source.get_file_location(at, key=True))
-    if path and not value:
-        return set_value(
-            target, path, _extract_document(source, at, value), source.get_file_location(at)
-        )
-    for key, part in value.items():
-        target = _merge_value(target, source, (*at, key), (*path, key), part)
-    return target
-
-
 def _extract_document(document: Document, at: KeyPath, value: object) -> Document:
     """Return the subtree `value` at key path `at` as a separate document."""
-    return Document(value, _shift_paths(document.places, at), _shift_paths(document.keys, at))
+    places = {(): document.get_file_location(at), **_shift_paths(document.places, at)}
+    return Document(value, places, _shift_paths(document.keys, at))
 
 
 def _shift_paths(places: dict[KeyPath, str], at: KeyPath) -> dict[KeyPath, str]:

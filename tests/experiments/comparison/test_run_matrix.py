@@ -38,17 +38,9 @@ def test_base_scenario_is_first_variant_and_named_after_its_method(tiny: Path) -
     assert [(one.name, one.scenario.name, one.scenario.rounds) for one in found] == [
         ("gossip", "tiny", 3), ("fedavg", "tiny-fedavg", 3), ("more", "tiny-more", 5),
     ]  # fmt: skip
-    assert found[1].description == "partners: none, cloud: fedavg (every 1)"
     assert not any(
         one.scenario.local_baseline or one.scenario.variants or one.scenario.seeds for one in found
     )
-
-
-def test_variant_description_omits_drift_correction_when_disabled(tiny: Path) -> None:
-    tiny.write_text(TINY.partition("variants")[0] + "exchange: tree")
-    (plain,) = load_variants(tiny, ())
-    assert (plain.name, plain.scenario.training.drift_correction) == ("gossip_exact", 0)
-    assert "drift" not in plain.description
 
 
 def test_empty_variant_replaces_base_scenario(tiny: Path) -> None:
@@ -66,6 +58,15 @@ def test_select_variants_keeps_requested_order_and_rejects_unknown_name(tiny: Pa
 def test_comparison_saves_models_only_on_request(tiny: Path) -> None:
     assert {one.scenario.models for one in load_variants(tiny, ())} == {"none"}
     assert {one.scenario.models for one in load_variants(tiny, ["models=trained"])} == {"trained"}
+    rows = load_variants(tiny, ["variants.more.models=all"])
+    assert [row.scenario.models for row in rows] == ["none", "none", "all"]
+
+
+def test_variant_or_grid_point_that_sets_the_seed_is_refused(tiny: Path) -> None:
+    with pytest.raises(UsageError, match=r"E613 .*more sets the seed"):
+        load_variants(tiny, ["variants.more.seed=9"])
+    with pytest.raises(UsageError, match=r"E613 --grid seed=1"):
+        expand_grid(tiny, (), ["seed=1,2"])
 
 
 def test_variant_name_must_be_valid_folder_name(tiny: Path) -> None:

@@ -12,6 +12,7 @@ from p2pftl.experiments.comparison.bounds import apply_seed
 from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
 from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 from p2pftl.experiments.comparison.run_matrix import RunSpec, build_run_specs, load_variants
+from p2pftl.experiments.comparison.setting_notes import list_setting_notes
 from p2pftl.experiments.comparison.tuning import (
     Trial,
     choose_settings,
@@ -74,7 +75,8 @@ def test_tuning_picks_best_validation_score_and_breaks_ties_by_loss(file: Path) 
     finish(cells[1], 0.7, 0.4)
     (tuned,), results = choose_settings(rows, trials, cells)
     assert tuned.scenario.training.lr == 0.01
-    assert tuned.description.endswith("tuned: training.lr 0.01")
+    (note,) = list_setting_notes([tuned], results)
+    assert "training.lr 0.01" in note
     assert (tuned.name, tuned.scenario.name) == ("gossip", "tiny")
     assert [(item.value, item.chosen) for item in results] == [
         (0.7, False),

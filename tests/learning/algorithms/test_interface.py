@@ -22,6 +22,7 @@ from p2pftl.policies.cloud.optimizers import FedAvgM
 from p2pftl.policies.codecs import Dense
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.methods import describe_method
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.topology.incidents import Crash
 from p2pftl.twin import io
@@ -140,10 +141,13 @@ def test_custom_algorithm_is_refused_with_incompatible_federated_method(
     assert raised.value.code == codes.CONFLICTING_SETTINGS
 
 
-def test_baseline_methods_do_not_inherit_custom_training_algorithm(tmp_path: Path) -> None:
+def test_custom_algorithm_stays_with_another_method_but_not_in_the_local_baseline(
+    tmp_path: Path,
+) -> None:
     scenario = write_textbook_scenario(tmp_path, algorithm="moon:Moon")
-    for method in ("fedavg", "fedprox", "gossip", "local"):
-        assert load_scenario(scenario, method=method).algorithm is None
+    for method in ("fedavg", "gossip"):
+        described = describe_method(load_scenario(scenario, method=method))
+        assert described == f"{method} (algorithm: Moon)"
     assert not compile_plan(load_scenario(scenario)).without_exchange().settings.algorithms
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from p2pftl.core.errors import P2pftlError, ScenarioError
 from p2pftl.experiments.comparison.run_matrix import load_first_grid_point, load_variants
-from p2pftl.scenario.load import load_scenario, load_with_variants
+from p2pftl.scenario.load import ScenarioLayers, load_scenario
 from p2pftl.scenario.serialize import dump_scenario
 from tests.support.scenario.scenario_text import Refusal, Write
 
@@ -130,7 +130,9 @@ def test_cli_override_takes_precedence_over_scenario_variant(write: Write) -> No
 def test_shared_cli_override_does_not_re_enable_section_disabled_by_variant(write: Write) -> None:
     path = write(privacy="{epsilon: 8}", variants="{same: {}, plain: {privacy: null}}")
     for change in ("privacy.randomness=system", "privacy.epsilon=4"):
-        scenario, variants = load_with_variants(path, [change, "rounds=2"])
+        scenario, variants = ScenarioLayers(path, [change, "rounds=2"]).load_with_variants(
+            ["same", "plain"]
+        )
         assert variants["same"].privacy == scenario.privacy != load_scenario(path).privacy
         assert (variants["plain"].privacy, variants["plain"].rounds) == (None, 2)
     assert load_scenario(path, ["privacy.epsilon=4"], variant="plain").privacy
@@ -165,7 +167,7 @@ def test_unselected_scenario_variants_are_validated(refusal: Refusal) -> None:
     assert error.problem.startswith("variant b: rounds = 0")
 
 
-@pytest.mark.parametrize("key", ["seeds", "variants", "version"])
+@pytest.mark.parametrize("key", ["seeds", "tune", "variants", "version"])
 def test_scenario_variant_cannot_set_seeds_variants_or_version(refusal: Refusal, key: str) -> None:
     error = refusal(variants=f"{{a: {{{key}: 1}}}}")
     assert error.code == "E109"

@@ -23,6 +23,7 @@ class ComparisonInfo:
     Attributes:
         kind: "comparison" or "sweep"
         fairness_notes: variant -> how its conditions differ from the baseline's
+        setting_notes: what was chosen for the variants, and which stated settings they replace
     """
 
     name: str
@@ -33,6 +34,7 @@ class ComparisonInfo:
     failed: Mapping[str, str]
     command: str
     trials: Sequence[TrialResult] = ()
+    setting_notes: Sequence[str] = ()
 
 
 def render_comparison_page(results: ComparisonResults, info: ComparisonInfo) -> str:

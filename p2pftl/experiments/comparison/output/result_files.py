@@ -80,6 +80,9 @@ def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Ite
     yield from (
         describe_gap_to_pooled(*item) for item in results.compute_closed_gap_fractions().items()
     )
+    if info.setting_notes:
+        yield "settings"
+        yield from (f"  {note}" for note in info.setting_notes)
     yield from format_findings(results.findings, "in the report")
     yield from (f"{run} failed: {reason}" for run, reason in info.failed.items())
 

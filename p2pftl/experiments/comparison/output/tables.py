@@ -27,6 +27,7 @@ from p2pftl.reporting.results.formatting import (
     format_seconds,
 )
 from p2pftl.reporting.results.table import Cell, Table
+from p2pftl.scenario.methods import describe_method
 from p2pftl.scenario.schema import Scenario
 
 MINUS = "−"
@@ -158,8 +159,17 @@ def build_cost_table(results: ComparisonResults) -> Table:
     return Table(["variant", *(f">{cost.title}" for cost in COSTS)], lines)
 
 
+def build_settings_table(results: ComparisonResults) -> Table:
+    """Tabulate each variant's method, and the settings in which it differs from the baseline."""
+    lines = [
+        [row.name, describe_method(row.scenario), row.description]
+        for row in results.finished_variants
+    ]
+    return Table(("variant", "method", "settings"), lines)
+
+
 def build_fairness_table(results: ComparisonResults, notes: Mapping[str, Sequence[str]]) -> Table:
-    """Tabulate each variant's scenario changes and its differences from the baseline."""
+    """Tabulate how each variant's conditions differ from those of the baseline."""
     images_seen = results.compare_images_seen()
     lines = []
     for row in results.finished_variants:
@@ -168,8 +178,8 @@ def build_fairness_table(results: ComparisonResults, notes: Mapping[str, Sequenc
         if abs(share - 1) > 0.01:
             differences.append(f"saw {100 * share:.0f} % of the images that {results.baseline} saw")
         otherwise = "the baseline" if row.name == results.baseline else "none"
-        lines.append([row.name, row.description, "; ".join(differences) or otherwise])
-    return Table(("variant", "changes to the scenario", "differences to the baseline"), lines)
+        lines.append([row.name, "; ".join(differences) or otherwise])
+    return Table(("variant", "differences to the baseline"), lines)
 
 
 def build_tuning_table(trials: Sequence[TrialResult]) -> Table:

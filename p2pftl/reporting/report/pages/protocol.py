@@ -213,6 +213,7 @@ def tabulate_settings(run: RunRecord) -> tuple[Table, Table]:
     id_name = "fingerprint" if run.site else "digest"
     id_value = run.state.fingerprint if run.site else summary["digest"]
     left = [
+        ("method", summary.get("method") or "not recorded"),
         ("seed", str(summary["seed"])),
         (id_name, Cell(id_value, style="code")),
         ("executor", summary["executor"]),

@@ -194,6 +194,8 @@ def describe_run_start(run_state: RunState) -> str:
         rounds += " for each batch of new studies"
 
     words = [f"{plan.name}: {twins}", rounds]
+    if plan.method and facts.exchange:
+        words.append(plan.method)
     if run_state.cloud is not None:
         words.append("with a cloud")
     if facts.secure_aggregation:

@@ -41,7 +41,6 @@ def print_plan(
     plan: RunPlanned,
     console: Console | None = None,
     *,
-    method: str = "",
     packing: str = "",
     security: str = "",
     profiles: Profiles | None = None,
@@ -66,7 +65,7 @@ def print_plan(
     print_findings(screen, format_findings(findings, "at the end"))
     if source := facts.source:
         screen.print(Text("first ", "bold").append(_describe_source_run(source), "not bold"))
-    lines = _list_overview(plan, facts, method, packing, security, wall_time, memory)
+    lines = _list_overview(plan, facts, packing, security, wall_time, memory)
     overview = [(Cell(title, style="dim"), text) for title, text in lines if text]
     screen.print(
         Panel(
@@ -122,14 +121,13 @@ def _describe_source_run(source: SourceTaskInfo) -> str:
 def _list_overview(
     plan: RunPlanned,
     facts: PlanInfo,
-    method: str,
     packing: str,
     security: str,
     wall_time: str,
     memory: str,
 ) -> Iterator[tuple[str, str]]:
     """Yield the title and text of each line of the plan overview. One without text is not shown."""
-    yield "method", method
+    yield "method", plan.method
     graph = facts.topology
     yield "graph", _describe_graph(graph)
     if "partners" in graph:  # the spectral gap would be that of all edges

@@ -29,6 +29,7 @@ from p2pftl.experiments.comparison.analysis.targets import (
     measure_time_to_target_score,
     parse_target,
 )
+from p2pftl.experiments.comparison.differences import describe_variants
 from p2pftl.experiments.comparison.output.figures import build_charts, combine_curves
 from p2pftl.experiments.comparison.output.html_report import render_comparison_page
 from p2pftl.experiments.comparison.output.result_files import format_runs_csv, format_summary_csv
@@ -274,7 +275,7 @@ def test_comparison_report_lists_attackers_suspects_and_privacy_budget(scenario:
     noisy = "{update_filter: false, attacks: [{use: noise, twins: [ct-01]}]}"
     variants = f"variants={{base: {{}}, noisy: {noisy}}}"
     file = Path(__file__).parents[4] / "scenarios" / "private.yaml"
-    rows = load_variants(file, [variants])
+    rows = describe_variants(load_variants(file, [variants]), "base")
     runs = [make_run_result(row.name, seed, 0.7) for row in rows for seed in (1, 2)]
     runs[1] = replace(runs[1], epsilon=7.5)
     runs[3] = replace(runs[3], suspects=frozenset({"ct-01", "ct-03"}), status="degraded")
@@ -285,7 +286,7 @@ def test_comparison_report_lists_attackers_suspects_and_privacy_budget(scenario:
     assert re.search(
         r"\|noisy\|ct-01 attacks with noise[^|]*\|weighted_mean\|1 of 2\|1\|.*1 of 2", text
     )
-    assert "|update_filter: false, attacks: [noise (twins [ct-01])]|" in text
+    assert re.search(r"\|noisy\|gossip \(transfer: head\)\|update_filter: false; attacks: ", text)
 
 
 def test_comparison_report_renders_with_single_seed_and_failed_runs(scenario: Scenario) -> None:

@@ -128,7 +128,7 @@ def build(num_classes):
 def test_regmean_merge_equals_least_squares_fit_to_local_layers(make: Make, tmp_path: Path) -> None:
     (tmp_path / "grouped.py").write_text(GROUPED)
     file = make(model={"use": "grouped.py:build"}, transfer="fedper")
-    local = tapped(file, "cloud=null")[2]
+    local = tapped(file, "method=local")[2]
     plan, _, vectors = tapped(file)
     merged = plan.layout.unflatten(vectors["two"])
     for layer, groups in ((2, 2), (6, 1)):
@@ -345,12 +345,12 @@ def test_regmean_is_rejected_with_differential_privacy(
         (["transfer=full"], "heads must not be shared"),
         (["task=classification"], "use task: masked_images or universal"),
         (["task=masked_images"], "only for classifiers"),
-        (["pooled=true"], "heads of all"),
+        (["method=pooled"], "heads of all"),
         (["knowledge=lda"], "needs common ones"),
         (["cloud=fedadam"], "plain mean"),
         (["secure_aggregation={}", "rounds=2"], "several sums"),
-        (["data.left_out=two", "knowledge=null", "privacy={epsilon: 3}"], "head without noise"),
-        (["data.left_out=two", "cloud=null", "partners=all", "aggregator=push_sum"], "left_out"),
+        (["data.left_out=two", "method=fedavg", "privacy={epsilon: 3}"], "head without noise"),
+        (["data.left_out=two", "method=gossip", "aggregator=push_sum"], "left_out"),
     ],
 )
 def test_shared_encoder_scenario_rejects_conflicting_settings(

@@ -1,0 +1,113 @@
+"""Find the settings in which the variants of a comparison really differ.
+
+The differences are taken from the scenarios that run, not from what the variants state.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.experiments.comparison.run_matrix import Variant
+from p2pftl.scenario.parsing.error_messages import format_key_path
+from p2pftl.scenario.parsing.overrides import get_value, remove_value
+from p2pftl.scenario.parsing.yaml_text import Document, KeyPath
+from p2pftl.scenario.sections import TuningSection
+from p2pftl.scenario.serialize import dump_settings, dump_yaml
+
+MAX_VALUE_LENGTH = 120
+# A comparison sets the seeds itself, and a name changes no result.
+_LABEL_KEYS = ("name", "method", "seed")
+_CHECKSUM = re.compile(r"(?<![0-9a-f])([0-9a-f]{8})[0-9a-f]{56}")
+
+
+def check_variants_differ(rows: Sequence[Variant], tuning: TuningSection | None) -> None:
+    """Raise E613 if two variants are the same experiment, or would be after their tuning."""
+    seen: dict[str, Variant] = {}
+    for row in rows:
+        settings = Document(_list_settings(row), {}, {})
+        tuned = {**tuning.values, **tuning.variants.get(row.name, {})} if tuning else {}
+        for key in tuned:
+            settings = remove_value(settings, tuple(key.split(".")))
+        first = seen.setdefault(dump_yaml({"settings": settings.value, "tuned": tuned}), row)
+        if first is row:
+            continue
+        problem = f"{first.name} and {row.name} are the same experiment"
+        if _list_settings(first) != _list_settings(row):
+            problem += ": they differ only in keys whose values `tune` replaces"
+            fix = "remove one of them, or remove those keys from tune.values"
+        elif first.is_base:
+            problem += f": {row.name} changes no setting of the scenario itself"
+            fix = f"change a setting, or write {row.name}: {{}} to give the scenario that name"
+        else:
+            problem += ": all their settings are equal"
+            fix = "remove one of them, or change one of its settings"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
+
+
+def describe_variants(rows: Sequence[Variant], baseline: str) -> list[Variant]:
+    """Return the variants, each described by the settings in which it differs from the baseline.
+
+    The baseline is described by its own values for all of these settings.
+    """
+    settings = {row.name: _list_settings(row) for row in rows}
+    paths = {
+        name: list(_list_differences(own, settings[baseline])) for name, own in settings.items()
+    }
+    paths[baseline] = list(dict.fromkeys(path for own in paths.values() for path in own))
+    described = []
+    for row in rows:
+        pairs = [
+            f"{format_key_path(path)}: {_format_setting(get_value(settings[row.name], path))}"
+            for path in paths[row.name]
+        ]
+        described.append(replace(row, description="; ".join(pairs)))
+    return described
+
+
+def _list_settings(row: Variant) -> dict[str, Any]:
+    settings = dump_settings(row.scenario)
+    return {key: value for key, value in settings.items() if key not in _LABEL_KEYS}
+
+
+def _list_differences(own: Any, other: Any, path: KeyPath = ()) -> Iterator[KeyPath]:
+    """Yield the paths of the values that differ. A section with another policy counts as one."""
+    if own == other:
+        return
+    if isinstance(own, dict) and isinstance(other, dict) and own.get("use") == other.get("use"):
+        for key in {**own, **other}:
+            yield from _list_differences(own.get(key), other.get(key), (*path, key))
+    else:
+        yield path
+
+
+def _format_setting(value: object) -> str:
+    """Format a value in few words. A long one ends with a hash, so that no two look alike."""
+    text = _CHECKSUM.sub(r"\1", _format_value(value))
+    if len(text) <= MAX_VALUE_LENGTH:
+        return text
+    return f"{text[:MAX_VALUE_LENGTH]}... (hash {hashlib.sha256(text.encode()).hexdigest()[:6]})"
+
+
+def _format_value(value: object) -> str:
+    """Format a scenario value for display, such as "dirichlet (alpha 0.5)"."""
+    if isinstance(value, list):
+        return f"[{', '.join(map(_format_value, value))}]" if value else "none"
+    if isinstance(value, bool):
+        return str(value).lower()
+    if not isinstance(value, Mapping):
+        return "none" if value is None else str(value)
+    name = str(value.get("use", ""))
+    others = ", ".join(
+        f"{key} {_format_value(part)}"
+        for key, part in value.items()
+        if key != "use" and part not in (None, [], {})
+    )
+    if not others:
+        return name or "{}"
+    return f"{name} ({others})" if name else f"({others})"
