@@ -7,7 +7,7 @@ import pytest
 from p2pftl.core import codes, events
 from p2pftl.core.findings import Finding, Level, format_findings
 from p2pftl.data.sources.listing import explain_missing_patients
-from p2pftl.experiments.comparison.analysis.findings import merge_findings
+from p2pftl.experiments.comparison.analysis.findings import join_findings_by_code, merge_findings
 from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.reporting.results.checks import assess
 from p2pftl.reporting.results.evaluation.headline import AUROC, Headline
@@ -76,4 +76,17 @@ def test_comparison_names_the_runs_of_a_finding_unless_all_have_it() -> None:
     common, own, first, second = (Finding("E820", Level.WARNING, text) for text in "abcd")
     runs = {"x": [[common, own]] * 3, "y": [[common, first], [common], [common, second]]}
     texts = [finding.text for finding in merge_findings(runs)]
-    assert texts == ["a", "b (x)", "c (this or similar in 2 of 3 runs of y)"]
+    assert texts == ["a", "b (this or similar: x; in 2 of 3 runs of y)"]
+
+
+def test_comparison_has_one_finding_for_each_code_and_keeps_unrelated_facts() -> None:
+    def make_runs(*texts: str, code: str) -> list[list[Finding]]:
+        return [[Finding(code, Level.NOTE, text)] for text in texts]
+
+    rising = {name: [*make_runs(f"{name} rose", code="E835"), []] for name in ("x", "y")}
+    model = {"x": make_runs("random", code="E840"), "y": make_runs("64 px", "32 px", code="E840")}
+    joined = join_findings_by_code([*merge_findings(rising), *merge_findings(model)])
+    assert [finding.code for finding in joined] == ["E835", "E840"]
+    assert joined[0].text == "x rose (this or similar: in 1 of 2 runs of x, y)"
+    assert "random (x)" in joined[1].text
+    assert "64 px (this or similar: y)" in joined[1].text

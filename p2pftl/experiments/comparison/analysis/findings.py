@@ -2,45 +2,70 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 
+from p2pftl.core import codes
 from p2pftl.core.findings import Finding, Level
 
 RunFindings = Sequence[Finding]
+
+# Each of these codes covers unrelated facts, so one text cannot stand for the others.
+_GENERAL_CODES = (
+    codes.PRIVACY_SCOPE,
+    codes.DATA_NOTE,
+    codes.MODEL_NOTE,
+    codes.NETWORK_NOTE,
+    codes.SETTING_NOTE,
+)
+_NUMBER = re.compile(r"\d+(\.\d+)?")
 
 
 def merge_findings(
     runs_by_variant: Mapping[str, Sequence[RunFindings]], ignored: Set[str] = frozenset()
 ) -> Iterator[Finding]:
-    """Yield each finding once, with the variants and runs that have it unless all do.
+    """Yield each fact once, with the variants and runs that have it unless all do.
+
+    Of the findings with one code and level that vary between runs, the first stands for all.
 
     Args:
         ignored: codes of the findings to leave out
     """
-    places: defaultdict[Finding, list[str]] = defaultdict(list)
-    for variant, runs in runs_by_variant.items():
-        kept = [[finding for finding in run if finding.code not in ignored] for run in runs]
-        for finding, place in _locate_findings(variant, kept):
-            places[finding].append(place)
-    for finding, names in places.items():
-        if names == list(runs_by_variant):
+    every_run = [run for runs in runs_by_variant.values() for run in runs]
+    groups: defaultdict[tuple[str, Level, str], list[Finding]] = defaultdict(list)
+    for finding in dict.fromkeys(finding for run in every_run for finding in run):
+        if finding.code in ignored:
+            continue
+        if all(finding in run for run in every_run):
             yield finding
-        else:
-            yield replace(finding, text=f"{finding.text} ({'; '.join(names)})")
+            continue
+        subject = _NUMBER.sub("", finding.text) if finding.code in _GENERAL_CODES else ""
+        groups[finding.code, finding.level, subject].append(finding)
+    for similar in groups.values():
+        place = _describe_runs(runs_by_variant, set(similar))
+        if len(similar) > 1:
+            place = f"this or similar: {place}"
+        yield replace(similar[0], text=f"{similar[0].text} ({place})")
 
 
-def _locate_findings(variant: str, runs: Sequence[RunFindings]) -> Iterator[tuple[Finding, str]]:
-    """Yield a variant's findings. Of those that vary, one stands for its code and level."""
-    common = [finding for finding in runs[0] if all(finding in run for run in runs)]
-    yield from ((finding, variant) for finding in common)
-    varying: defaultdict[tuple[str, Level], dict[int, Finding]] = defaultdict(dict)
-    for number, run in enumerate(runs):
-        for finding in run:
-            if finding not in common:
-                varying[finding.code, finding.level].setdefault(number, finding)
-    for by_run in varying.values():
-        example, *others = dict.fromkeys(by_run.values())
-        place = f"in {len(by_run)} of {len(runs)} runs of {variant}"
-        yield example, f"this or similar {place}" if others else place
+def _describe_runs(
+    runs_by_variant: Mapping[str, Sequence[RunFindings]], findings: Set[Finding]
+) -> str:
+    """Name the runs that have any of the findings, as in "ring; in 1 of 3 runs of star, line"."""
+    variants_by_share: defaultdict[str, list[str]] = defaultdict(list)
+    for variant, runs in runs_by_variant.items():
+        count = sum(not findings.isdisjoint(run) for run in runs)
+        if count:
+            share = "" if count == len(runs) else f"in {count} of {len(runs)} runs of "
+            variants_by_share[share].append(variant)
+    return "; ".join(share + ", ".join(names) for share, names in sorted(variants_by_share.items()))
+
+
+def join_findings_by_code(findings: Iterable[Finding]) -> list[Finding]:
+    """Join the texts of the findings that have the same code and level."""
+    texts: defaultdict[tuple[str, Level], list[str]] = defaultdict(list)
+    for finding in findings:
+        texts[finding.code, finding.level].append(finding.text)
+    return [Finding(code, level, ". Also: ".join(own)) for (code, level), own in texts.items()]

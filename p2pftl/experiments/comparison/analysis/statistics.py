@@ -29,6 +29,7 @@ from p2pftl.core.utils.terminal_text import format_count
 ALPHA = 1 - CONFIDENCE_LEVEL
 MIN_SEEDS = 3
 """Minimum number of seeds for a verdict, except in a cross-validation."""
+MAX_SUGGESTED_SEEDS = 30
 NEGLIGIBLE = 1e-12  # smaller differences are rounding errors
 Floats = npt.NDArray[np.float64]
 Interval = tuple[float, float]
@@ -105,7 +106,8 @@ class SeedEstimate:
         if self.interval is None:
             return 2.0 ** (1 - self.seed_count) if abs(self.mean) > NEGLIGIBLE else 1.0
         if not self._patient_error:
-            return float(2 * stdtr(self.seed_count - 1, -abs(self.mean) / self._seed_error))
+            error = self._compute_seed_error(self.seed_count)
+            return float(2 * stdtr(self.seed_count - 1, -abs(self.mean) / error))
         # Bisect for the significance level at which the interval just touches 0.
         low = 0.0
         high = 1.0
@@ -118,19 +120,36 @@ class SeedEstimate:
                 high = level
         return high
 
-    def compute_half_width(self, alpha: float = ALPHA) -> float:
-        """Return the half-width of the confidence interval at the level 1 - `alpha`."""
+    def compute_half_width(self, alpha: float = ALPHA, seeds: int | None = None) -> float:
+        """Return the half-width of the confidence interval at the level 1 - `alpha`.
+
+        Args:
+            seeds: predict the half-width for this number of seeds, if they vary as the present ones
+        """
         from scipy.special import stdtrit
 
+        seeds = seeds or self.seed_count
         patients = max((one.patients for one in self.by_patient), default=0)
-        parts = (self._seed_error, self.seed_count - 1), (self._patient_error, patients - 1)
+        parts = (self._compute_seed_error(seeds), seeds - 1), (self._patient_error, patients - 1)
         return math.hypot(*(error * stdtrit(df, alpha / 2) for error, df in parts if error))
 
-    @cached_property
-    def _seed_error(self) -> float:
+    def count_needed_seeds(self, alpha: float) -> int | None:
+        """Return the fewest seeds with which this mean would differ from 0 at the level `alpha`.
+
+        The result is None if `MAX_SUGGESTED_SEEDS` would not be enough.
+        """
+        for seeds in range(self.seed_count + 1, MAX_SUGGESTED_SEEDS + 1):
+            half_width = self.compute_half_width(alpha, seeds)
+            # If nothing varies, the sign test applies, as in `p_value`.
+            is_significant = half_width < abs(self.mean) if half_width else 2 ** (1 - seeds) < alpha
+            if is_significant:
+                return seeds
+        return None
+
+    def _compute_seed_error(self, seeds: int) -> float:
         if np.ptp(self.values) <= NEGLIGIBLE * max(1.0, np.abs(self.values).max()):
             return 0.0
-        factor = 1 / self.seed_count + self.test_train_ratio
+        factor = 1 / seeds + self.test_train_ratio
         return float(self.values.std(ddof=1)) * math.sqrt(factor)
 
     @cached_property
@@ -139,7 +158,7 @@ class SeedEstimate:
             return 0.0
         influences = stack_patient_influences(self.by_patient)
         covariances = influences @ influences.T
-        if self.seed_count > 1:  # drop the diagonal: `_seed_error` covers the unshared variance
+        if self.seed_count > 1:  # drop the diagonal: the seeds' error covers that variance
             covariances = covariances[~np.eye(self.seed_count, dtype=bool)]
         added = max(one.added_variance for one in self.by_patient)
         error = math.sqrt((max(0.0, covariances.mean()) + added) * count / (count - 1))
@@ -151,7 +170,7 @@ class PairedTestResult:
     """The verdict of a paired test: better, worse or undecided.
 
     Attributes:
-        reason: why the verdict is undecided, if not because of the p value
+        reason: why the verdict is undecided, or how many seeds may decide it
     """
 
     claim: Claim
@@ -208,12 +227,17 @@ def correct_p_values(p_values: Sequence[float | None]) -> list[float | None]:
 
 
 def decide_verdict(
-    difference: SeedEstimate, p_value: float | None, *, higher_is_better: bool = True
+    difference: SeedEstimate,
+    p_value: float | None,
+    *,
+    higher_is_better: bool = True,
+    comparisons: int = 1,
 ) -> PairedTestResult:
     """Decide whether a paired difference is significantly better, worse or undecided.
 
     Args:
         p_value: p value of the difference after Holm's correction
+        comparisons: the number of tests that the correction covers
     """
     seeds = format_count(difference.seed_count, "seed")
     if p_value is None or (difference.seed_count < MIN_SEEDS and not difference.has_folds):
@@ -223,5 +247,8 @@ def decide_verdict(
             "undecided", "equal" if difference.has_folds else f"equal on {seeds}"
         )
     if p_value >= ALPHA:
-        return PairedTestResult("undecided")
+        # More seeds of a cross-validation test the same patients again.
+        has_remedy = not difference.has_folds and abs(difference.mean) > NEGLIGIBLE
+        needed = difference.count_needed_seeds(ALPHA / comparisons) if has_remedy else None
+        return PairedTestResult("undecided", f"try {needed} seeds" if needed else "")
     return PairedTestResult("better" if (difference.mean > 0) == higher_is_better else "worse")

@@ -15,7 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.findings import Finding, Level, sort_findings
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.utils.terminal_text import format_count, replace_patient_noun
-from p2pftl.experiments.comparison.analysis.findings import merge_findings
+from p2pftl.experiments.comparison.analysis.findings import join_findings_by_code, merge_findings
 from p2pftl.experiments.comparison.analysis.run_results import (
     ALL_TWINS,
     COST_METRICS,
@@ -58,6 +58,7 @@ class VariantRow:
         may_leak: whether this is a test score, and patients may be on both sides of the split
         has_other_patients: whether this is a test score, and `data.labelled_patients` gives the
             variant other test patients than the baseline
+        comparisons: the number of rows that are tested against the baseline
     """
 
     variant: str
@@ -67,6 +68,7 @@ class VariantRow:
     p_value: float | None = None
     may_leak: bool = False
     has_other_patients: bool = False
+    comparisons: int = 1
 
     @property
     def caveats(self) -> list[str]:
@@ -111,8 +113,12 @@ class VariantRow:
             return PairedTestResult("undecided", MAY_LEAK)
         if self.has_other_patients:
             return PairedTestResult("undecided", OTHER_PATIENTS)
-        is_higher = self.metric.higher_is_better
-        return decide_verdict(self.difference, self.p_value, higher_is_better=is_higher)
+        return decide_verdict(
+            self.difference,
+            self.p_value,
+            higher_is_better=self.metric.higher_is_better,
+            comparisons=self.comparisons,
+        )
 
 
 class ComparisonResults:
@@ -240,14 +246,13 @@ class ComparisonResults:
         }
         of_variants = {row.variant: [[*self._check_variant(row)]] for row in rows}
         of_settings = {row.name: [list_setting_findings(row.scenario)] for row in self.variants}
-        return sort_findings(
-            [
-                *self._check_repeats(),
-                *merge_findings(of_settings),
-                *merge_findings(of_variants),
-                *merge_findings(of_runs, superseded),
-            ]
-        )
+        findings = [
+            *self._check_repeats(),
+            *merge_findings(of_settings),
+            *merge_findings(of_variants),
+            *merge_findings(of_runs, superseded),
+        ]
+        return join_findings_by_code(sort_findings(findings))
 
     def _check_repeats(self) -> Iterator[Finding]:
         if self.folds:
@@ -310,6 +315,7 @@ class ComparisonResults:
                     difference,
                     may_leak=is_score and any(may_divide_patients(run.group) for run in runs),
                     has_other_patients=is_score and limits[name] != limits[self.baseline],
+                    comparisons=len(self.finished_variants) - 1,
                 )
             )
         p_values = [row.difference.p_value if row.difference else None for row in rows]

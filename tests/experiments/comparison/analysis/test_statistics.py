@@ -118,3 +118,22 @@ def test_nadeau_bengio_correction_widens_interval_for_overlapping_training_sets(
     assert plain.p_value is not None
     assert corrected.p_value is not None
     assert corrected.p_value > plain.p_value
+
+
+@pytest.mark.parametrize(
+    ("values", "ratio", "comparisons", "reason"),
+    [
+        # With a mean of 2 and a deviation of 1, n seeds decide if t(n - 1) / sqrt(n) < 2.
+        ([1, 2, 3], 0.0, 1, "try 4 seeds"),  # 3.18 / 2 = 1.59
+        ([1, 2, 3], 0.0, 10, "try 6 seeds"),  # 5.60 / sqrt(5) = 2.50, and 4.77 / sqrt(6) = 1.95
+        ([1, 2, 3], 1.0, 1, ""),  # no number of seeds removes the variance of the split
+        ([2, 2, 2], 0.0, 1, "try 6 seeds"),  # the sign test: 2^-5 < 0.05
+        ([-1, 0.1, 1], 0.0, 1, ""),
+    ],
+)
+def test_undecided_verdict_names_the_seeds_that_would_decide_it(
+    values: list[float], ratio: float, comparisons: int, reason: str
+) -> None:
+    difference = SeedEstimate(np.array(values, np.float64), ratio)
+    verdict = decide_verdict(difference, difference.p_value, comparisons=comparisons)
+    assert verdict == PairedTestResult("undecided", reason)

@@ -148,7 +148,10 @@ def test_five_equal_differences_are_not_significant_after_holm_correction(
     scenario: Scenario,
 ) -> None:
     for row in results(scenario, range(1, 6)).tables["accuracy"]:
-        assert (row.verdict, row.p_value) in ((None, None), (PairedTestResult("undecided"), 0.1875))
+        assert (row.verdict, row.p_value) in (
+            (None, None),
+            (PairedTestResult("undecided", "try 7 seeds"), 0.1875),
+        )
 
 
 def test_comparison_ranks_fewer_bytes_sent_as_better(scenario: Scenario) -> None:
