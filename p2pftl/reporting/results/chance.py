@@ -255,6 +255,8 @@ def judge_skill(
     """Judge a run's classifiers by their skill and by the validation scores of each twin."""
     if skill.value >= CHANCE_SKILL:
         return "better"
+    if _may_be_hidden_by_label_skew([twin["confusion"] for twin in twins]):
+        return "unproven"
     # A model with a badly placed threshold predicts one class, but may rank the patients well.
     ranking = _estimate_ranking_skill(twins) or skill
     if ranking.value > max(2 * ranking.error, CHANCE_SKILL):
@@ -284,9 +286,28 @@ def estimate_adjusted_balanced_accuracy(
         estimates.append(
             ChanceAdjustedAccuracy(fmean([s.value for s in within], weights), sum(weights) ** -0.5)
         )
-    if len(set(map(len, confusions))) == 1 and (pooled := _compute_skill(np.sum(confusions, 0))):
+    if pooled := _compute_pooled_skill(confusions):
         estimates.append(pooled)
     return min(estimates, key=lambda skill: skill.upper_limit, default=None)
+
+
+def _may_be_hidden_by_label_skew(confusions: Sequence[Sequence[Sequence[int]]]) -> bool:
+    """Return whether the pooled skill is good, and some twin lacks a class that others have.
+
+    The skill within twins then misses how well the models separate the classes of different sites.
+    """
+    pooled = _compute_pooled_skill(confusions)
+    if pooled is None or pooled.value < CHANCE_SKILL:
+        return False
+    has_class = np.sum(confusions, axis=2) > 0  # [twins, classes]
+    return bool((has_class != has_class.any(axis=0)).any())
+
+
+def _compute_pooled_skill(
+    confusions: Sequence[Sequence[Sequence[int]]],
+) -> ChanceAdjustedAccuracy | None:
+    has_common_classes = len(set(map(len, confusions))) == 1
+    return _compute_skill(np.sum(confusions, 0)) if has_common_classes else None
 
 
 def _compute_skill(confusion: Sequence[Sequence[int]]) -> ChanceAdjustedAccuracy | None:

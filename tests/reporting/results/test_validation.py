@@ -49,6 +49,10 @@ def judge(rounds: dict[int, list[Any]], metric: Metric | None = None, samples: i
         ({9: [[[20, 0], [0, 0]], [[0, 0], [0, 20]]]}, FINE),
         ({9: [[[20, 0], [0, 0]], [[0, 0], [20, 0]]]}, CHANCE),
         ({9: [[[20, 0], [0, 0]]]}, FINE),
+        # label skew: the only twin with two classes is at chance, but the others are right
+        ({9: [[[23, 2, 14], [0] * 3, [18, 2, 17]], [[0] * 3, [3, 23, 7], [0] * 3]]}, NOTE),
+        ({9: [[[20, 20], [20, 20]], [[30, 0], [0, 0]], [[0, 0], [0, 30]]]}, NOTE),
+        ({9: [[[40, 0], [40, 0]], [[30, 0], [0, 0]], [[0, 0], [30, 0]]]}, CHANCE),
         # accuracy falls from 90 to 75 % as the twins stop answering their commonest class
         (
             {
