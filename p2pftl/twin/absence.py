@@ -108,6 +108,7 @@ class Cause(StrEnum):
     SLOW = auto()
     NO_UPDATE = auto()
     BEHIND = auto()
+    DIVERGED = auto()
     RETURNING = auto()
     ABSENT = auto()
     QUARANTINED = auto()
@@ -118,6 +119,7 @@ ROLES = {
     Cause.SLOW: Role.RESENDS,  # its last training missed the deadline, and is in no mean yet
     Cause.NO_UPDATE: Role.LISTENS,  # it is held out or not sampled, or has nothing for a secure sum
     Cause.BEHIND: Role.CATCHES_UP,  # it has missed rounds, which it may learn only after sending
+    Cause.DIVERGED: Role.CATCHES_UP,  # its training was discarded, so its model lacks this round
     Cause.RETURNING: Role.CATCHES_UP,  # this is the last mean before its scripted absence ends
     Cause.ABSENT: Role.SITS_OUT,  # the scenario scripts its absence by round
     Cause.QUARANTINED: Role.SITS_OUT,  # its scanner is not trusted

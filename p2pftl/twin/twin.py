@@ -453,6 +453,7 @@ class Twin:
             self.emit(
                 events.TrainingRejected(t=t, twin=self.name, round=number, reason=result.problem)
             )
+            self.absence.apply(Cause.DIVERGED)
             return
         if result is None:  # no training samples, or no privacy left
             return

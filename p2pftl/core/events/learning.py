@@ -75,7 +75,7 @@ class RoleChanged(Event):
 
     Attributes:
         role: contributes, resends, listens, catches_up or sits_out
-        cause: present, slow, no_update, behind, returning, absent or quarantined
+        cause: present, slow, no_update, behind, diverged, returning, absent or quarantined
     """
 
     round: int
