@@ -6,7 +6,7 @@ topology: {use: complete, twins: 5}
 data: {use: "own_source:Stripes", images: 120}
 training: {lr: 0.1, epochs: 3}
 attacks: [{use: "own_attack:Scale", twins: [ct-01], factor: -5}]
-variants:  # without the update filter, which refuses this crude attack before any rule sees it
+variants:  # without the update filter, which would refuse this crude attack before nnm sees it
   mean: {update_filter: false}
   nnm: {update_filter: false, aggregator: nnm}
   mine: {update_filter: false, aggregator: "own_aggregator:CentredClipping"}

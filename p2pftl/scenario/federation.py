@@ -280,6 +280,7 @@ class Federation:
             partners=scenario.partners,
             knowledge=scenario.knowledge,
             update_filter=scenario.update_filter and not scenario.secure_aggregation,
+            has_strict_filter=scenario.has_robust_rule,
             cloud=cloud.build_settings() if cloud else None,
             evaluate=scenario.evaluate.every,
             seconds_per_sample=scenario.training.seconds_per_sample,

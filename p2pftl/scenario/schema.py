@@ -153,8 +153,8 @@ class Scenario:
         partners: which neighbours a twin exchanges models with in a round
         pace: how long a twin waits for the models of its neighbours
         mixing: weight of each neighbour when models are merged
-        update_filter: whether the twins and the cloud reject anomalous updates, such as inverted or
-            very large ones, before aggregation
+        update_filter: whether the twins and the cloud reject absurdly large updates. With a robust
+            aggregator, they also reject inverted and outlying ones
         cloud: a central server that merges the twins' models, or null for no server
         secure_aggregation: mask the sites' values so that only their sum is revealed, or null to
             disable masking
@@ -452,6 +452,13 @@ class Scenario:
     def seconds_per_day(self) -> float:
         """The length of a simulated scanner day, in virtual seconds."""
         return self.device.day_s if self.device else SECONDS_PER_DAY
+
+    @property
+    def has_robust_rule(self) -> bool:
+        """Whether the twins or the cloud merge by a rule that is meant to tolerate attackers."""
+        if self.cloud and self.cloud.coordinator.robust_rule:
+            return True
+        return self.uses_gossip and self.aggregator.is_robust
 
     @property
     def filters_updates(self) -> bool:

@@ -67,6 +67,9 @@ class WeightedUpdate:
     staleness: float
 
 
+_MANY_NEIGHBOURS = 1000
+
+
 class Aggregator(Component, ABC):
     """Base class of aggregators, which merge the neighbours' updates into a twin's model.
 
@@ -141,6 +144,11 @@ class Aggregator(Component, ABC):
     def count_tolerated_attackers(self, neighbours: int) -> int:
         """Return how many attackers the rule is known to tolerate among `neighbours` peers."""
         return 0
+
+    @property
+    def is_robust(self) -> bool:
+        """Whether the rule tolerates an attacker among many peers. The filter is then strict."""
+        return self.count_tolerated_attackers(_MANY_NEIGHBOURS) > 0
 
     def discount_attackers(self, refused: int) -> Aggregator:
         """Return the policy to use after the update filter has rejected `refused` updates.

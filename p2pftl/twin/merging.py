@@ -204,7 +204,8 @@ def filter_anomalous_updates(
         initial: values that all twins started from, [n]
     """
     models = [update.model.vector for update in updates]
-    reasons = filter_models(models, layout, ranges, own=own, initial=initial)
+    is_strict = settings.has_strict_filter
+    reasons = filter_models(models, layout, ranges, own=own, initial=initial, is_strict=is_strict)
     for index, update in enumerate(updates):
         if not settings.can_have_samples(update.sender, update.samples):
             reasons[index] = TOO_MANY_SAMPLES
@@ -216,7 +217,8 @@ def filter_uploads(
     settings: ProtocolSettings,
     layout: ParameterLayout,
     initial: Vector | None,
-    may_disagree: bool,
+    *,
+    is_strict: bool,
 ) -> dict[str, str]:
     """Return the reason for each upload that the cloud rejects, keyed by twin.
 
@@ -226,13 +228,13 @@ def filter_uploads(
 
     Args:
         initial: all parameters that the twins started from; None if unknown
-        may_disagree: whether to accept models whose direction differs from the majority's
+        is_strict: see `filter_models`
     """
 
     def find_rejection_reasons(models: Mapping[str, Vector], ranges: Ranges) -> dict[str, str]:
         start = None if initial is None else gather_ranges(initial, ranges)
         reasons = filter_models(
-            list(models.values()), layout, ranges, initial=start, may_disagree=may_disagree
+            list(models.values()), layout, ranges, initial=start, is_strict=is_strict
         )
         return {name: reason for name, reason in zip(models, reasons, strict=True) if reason}
 

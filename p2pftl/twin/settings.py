@@ -50,6 +50,7 @@ class ProtocolSettings:
         cloud: timing of the exchange with the cloud, None without a cloud
         knowledge: distils from received models, None without distillation
         update_filter: whether implausible models are refused before a merge
+        has_strict_filter: whether the update filter also applies the tests of a robust method
         evaluate: number of rounds from one evaluation of the models to the next
         seconds_per_sample: training time per sample for a twin of speed 1, virtual s
         save_predictions: whether to record the predictions for each test image after the last round
@@ -111,6 +112,7 @@ class ProtocolSettings:
     cloud_overrules_gossip: bool = False
     awaited: frozenset[str] | None = None
     shares_test_scores: bool = True
+    has_strict_filter: bool = False
 
     def is_absent(self, twin: str, round: int) -> bool:
         """Return whether the scenario makes a twin sit out `round`."""

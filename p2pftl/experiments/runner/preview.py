@@ -75,7 +75,9 @@ def preview_plan(scenario: Scenario) -> PlanPreview:
                 partial(_run_trial, plan, source_plan, cores, actor_seconds)
             )
     packing = plan.assign_worker_processes(cores, list_gpus()).reason
-    filters = "on" if scenario.filters_updates else "off"
+    filters = "strict" if scenario.has_robust_rule else "on"
+    if not scenario.filters_updates:
+        filters = "off"
     security = f"{scenario.security.describe()}; update filter {filters}"
     cache = plan.describe_cache()
     # other sources may have to make their images first, which takes long

@@ -42,7 +42,7 @@ TERMS = {
     "codec": "how parameters are packed into a message",
     "header": "what a message holds besides the parameters, its payload",
     "refused": "arrived, but was not used",
-    "update filter": "a coarse check that keeps huge, inverted and outlying models out of a merge",
+    "update filter": "keeps huge models out of a merge, and with a robust rule also outlying ones",
     "DP-SGD": "training that limits each patient's influence on a step (clip), and adds noise",
     "epsilon": "how much a model can reveal about one patient; smaller is more private",
     "delta": "the probability that the privacy guarantee fails",

@@ -98,7 +98,7 @@ def test_opposing_updates_flag_attacker_but_mere_outliers_do_not(
 @pytest.mark.slow
 def test_honest_twins_with_label_skew_are_not_flagged_as_attackers(tmp_path: Path) -> None:
     skewed = Path(__file__).with_name("label_skew") / "scenario.yaml"
-    summary = p2pftl.run(skewed, out=tmp_path / "run", quiet=True).summary
+    summary = p2pftl.run(skewed, aggregator="median", out=tmp_path / "run", quiet=True).summary
     assert summary["refusals"]
     assert summary["status"] == "done"
 
@@ -166,13 +166,13 @@ def run_attack(out: Path, **settings: Any) -> p2pftl.Run:
 @pytest.mark.parametrize(
     "exchange",
     [
-        {},
+        {"aggregator": {"use": "nnm", "attackers": 2}},
         slow({"aggregator": {"use": "krum", "attackers": 2}}),
-        slow({"partners": "none", "cloud": {"use": "fedavg", "every": 1, "wait": 30}}),
+        slow({"partners": "none", "cloud": {"use": "robust", "every": 1, "wait": 30}}),
     ],
     ids=["gossip", "krum", "cloud"],
 )
-def test_default_update_filter_identifies_attackers_and_training_succeeds(
+def test_filter_of_a_robust_rule_identifies_attackers_and_training_succeeds(
     tmp_path: Path, exchange: dict[str, Any]
 ) -> None:
     run = run_attack(tmp_path / "run", **exchange)
@@ -188,8 +188,8 @@ def test_default_update_filter_identifies_attackers_and_training_succeeds(
 
 
 @pytest.mark.slow
-def test_attack_without_update_filter_destroys_accuracy_and_degrades_run(tmp_path: Path) -> None:
-    summary = run_attack(tmp_path / "run", update_filter=False).summary
+def test_attack_on_the_plain_mean_destroys_accuracy_and_degrades_run(tmp_path: Path) -> None:
+    summary = run_attack(tmp_path / "run").summary
     assert summary["mean"]["accuracy"] < 0.35
     assert summary["status"] == "degraded"
     assert "of ct-01, ct-02, ct-03" in summary["reasons"][0]
@@ -262,18 +262,9 @@ def test_distilling_from_attacker_marks_run_as_degraded(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_clustered_aggregation_rejects_sign_flipped_updates(tmp_path: Path) -> None:
-    settings = {"cloud": "clustered", "transfer": "fedper", "rounds": 2}
-    attacks = [{"use": "sign_flip", "twins": ["ct-01"]}]
-    summary = run_attack(tmp_path / "run", attacks=attacks, **settings).summary
-    (refusal,) = summary["refusals"]
-    assert (refusal["sender"], refusal["messages"], summary["status"]) == ("ct-01", 14, "done")
-
-
-@pytest.mark.slow
 def test_export_warns_that_model_comes_from_attacked_run(tmp_path: Path) -> None:
     attacks = [{"use": "backdoor", "twins": ["ct-01"]}, {"use": "sign_flip", "twins": ["ct-02"]}]
-    run = run_attack(tmp_path / "run", attacks=attacks, rounds=3, models="all")
+    run = run_attack(tmp_path / "run", attacks=attacks, rounds=3, models="all", aggregator="nnm")
     command = ["export", str(run.path), "--twin", "ct-05", "--format", "torchscript", "--trust"]
     printed = CliRunner().invoke(app, command).stdout
     assert re.search("note .*scripted: ct-01 .*backdoor", printed)

@@ -79,7 +79,7 @@ def test_partial_upload_does_not_bypass_malicious_update_filter() -> None:
     uploads = dict.fromkeys(HONEST, Upload(OWN, ALL, 1))
     for factor, refused in ((-9, {ATTACKER: OPPOSED}), (1, {})):
         uploads[ATTACKER] = Upload(factor * OWN[1:], ((1, LAYOUT.size),), 1)
-        assert filter_uploads(uploads, toy().settings, LAYOUT, None, False) == refused
+        assert filter_uploads(uploads, toy().settings, LAYOUT, None, is_strict=True) == refused
 
 
 @pytest.mark.parametrize(("claim", "rule"), [("mass", PushSum())])

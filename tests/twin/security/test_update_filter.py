@@ -19,7 +19,8 @@ from tests.support.twin.filtered_model import ALL, HONEST, INITIAL, LAYOUT, OWN,
 
 
 def update_filter(*models: Vector, **options: Any) -> list[str]:
-    return filter_models(models, LAYOUT, ALL, **{"own": OWN, "initial": INITIAL, **options})
+    defaults = {"own": OWN, "initial": INITIAL, "is_strict": True}
+    return filter_models(models, LAYOUT, ALL, **{**defaults, **options})
 
 
 def scale_tensor(name: str, factor: float) -> Vector:
@@ -74,14 +75,28 @@ def test_update_filter_flags_no_outlier_without_clear_majority() -> None:
     assert update_filter(*HONEST[:2], other, other) == [""] * 4
 
 
-def test_update_filter_accepts_dissenting_minority_in_clustered_mode() -> None:
-    options = {"own": None, "initial": None, "may_disagree": True}
-    assert update_filter(*HONEST, -OWN, 30 * OWN, **options) == [""] * 5 + [TOO_LARGE]
+@pytest.mark.parametrize("own", [OWN, None])
+def test_plain_filter_rejects_only_absurdly_large_models(own: Vector | None) -> None:
+    forged = [-OWN, draw(9), 0 * OWN, 30 * OWN, 1e5 * OWN, 1e37 * OWN]
+    reasons = update_filter(*HONEST, *forged, own=own, is_strict=False)
+    assert reasons == [""] * 8 + [TOO_LARGE] * 2
+    assert update_filter(1e5 * OWN, own=own, is_strict=False) == [TOO_LARGE]
+
+
+def test_plain_filter_accepts_a_large_site_among_sites_that_hardly_left_zero() -> None:
+    small = [1e-6 * model for model in HONEST]
+    assert update_filter(*small, OWN, own=None, is_strict=False) == [""] * 5
+
+
+def test_filter_accepts_two_uploads_whose_statistics_are_both_large() -> None:
+    in_hounsfield_units = scale_tensor("variance", 1e6)
+    uploads = in_hounsfield_units, in_hounsfield_units
+    assert update_filter(*uploads, own=None, is_strict=False) == ["", ""]
 
 
 def test_update_filter_distinguishes_tensor_kinds_in_partially_shared_model() -> None:
     ranges = LAYOUT.ranges(["gain", "head", "counts"])
     models = [*HONEST, scale_tensor("counts", -1e6), scale_tensor("head", -1)]
     shared = [gather_ranges(model, ranges) for model in models]
-    reasons = filter_models(shared, LAYOUT, ranges, own=gather_ranges(OWN, ranges))
+    reasons = filter_models(shared, LAYOUT, ranges, own=gather_ranges(OWN, ranges), is_strict=True)
     assert reasons == [""] * 5 + [OPPOSED]
