@@ -398,7 +398,9 @@ class TrainingConfig(Component):
         epochs: passes over the twin's training images
         steps: number of batches per round. If set, it replaces `epochs`
         reset_optimizer: whether to reset the optimizer's state, such as momentum, in each round
-        seconds_per_sample: simulated training time per image on a twin of speed 1, in seconds
+        seconds_per_sample: simulated time of training the whole network on one image, on a twin of
+            speed 1, in seconds. A frozen backbone whose features are cached takes a third of that,
+            once for each image
         shift: maximum random shift of an image in each direction, in pixels. A new shift is drawn
             each time the image is used
         flip: whether to mirror images left to right at random, half of the time

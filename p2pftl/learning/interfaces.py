@@ -18,6 +18,31 @@ if TYPE_CHECKING:
 OptimizerState = Mapping[str, Any]
 
 
+FORWARD_COST = 1 / 3
+"""The cost of a forward pass, relative to a forward and a backward pass."""
+
+
+@dataclass(frozen=True)
+class CachedBackbone:
+    """The frozen layers that see each image only once; see `p2pftl.learning.cached_backbone`.
+
+    Attributes:
+        share: their share of the network's computation, or 0 if no features are cached
+        images: the number of different images whose features the twin needs
+    """
+
+    share: float = 0.0
+    images: int = 0
+
+    def count_training_work(self, samples: int) -> float:
+        """Return the work of training the other layers on `samples` images, in training images."""
+        return samples * (1 - self.share)
+
+    def count_extraction_work(self, cached: int = 0) -> float:
+        """Return the work of computing all features but `cached` ones, in training images."""
+        return max(0, self.images - cached) * self.share * FORWARD_COST
+
+
 @dataclass(frozen=True)
 class RoundWorkload:
     """Amount of computation and communication in one round.
@@ -30,6 +55,7 @@ class RoundWorkload:
             lists for it.
         receive_only: whether the twin only receives updates and sends none
         distilled_samples: number of further images that are processed if the twin has teachers
+        backbone: the layers that `samples` and `distilled_samples` skip
     """
 
     shared: tuple[str, ...]
@@ -37,6 +63,7 @@ class RoundWorkload:
     available_samples: int
     receive_only: bool = False
     distilled_samples: int = 0
+    backbone: CachedBackbone = field(default_factory=CachedBackbone)
 
 
 @dataclass(frozen=True)
@@ -49,12 +76,15 @@ class CurrentData:
         hooks: the `TrainingHooks` of the twin's algorithms for the training loop to call, or None
         retracts: whether a twin that withholds its updates must also take back its earlier
             statistics, because they hold studies that it may no longer use
+        acquired_images: number of training images so far, including those that newer studies have
+            replaced. 0 for the learner's initial data.
     """
 
     version: int = 0
     cohorts: Mapping[str, Any] = field(default_factory=dict, compare=False)
     hooks: Any = field(default=None, compare=False)
     retracts: bool = False
+    acquired_images: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True)

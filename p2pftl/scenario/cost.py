@@ -10,8 +10,11 @@ import numpy as np
 
 from p2pftl.core.events.facts import PredictedCost
 from p2pftl.core.params import ParameterLayout, count_elements
+from p2pftl.data.datasets.catalogue import DatasetSample
 from p2pftl.learning.batching import samples_seen
-from p2pftl.learning.distillation.extension import has_extra_parameters
+from p2pftl.learning.cached_backbone import find_cached_backbone
+from p2pftl.learning.distillation.extension import has_extra_parameters, strip_extra_layout
+from p2pftl.learning.interfaces import CachedBackbone
 from p2pftl.learning.lda.key_slices import PASSES
 from p2pftl.learning.transfer import TrainingPlan
 from p2pftl.policies.exchanges.tree import SpanningTree
@@ -45,6 +48,7 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> PredictedCo
     messages = messages_per_round * exchanges
     size = messages * message_size
     seconds = training * rounds + transit * (exchanges if lockstep else 1)
+    seconds += _predict_longest_extraction(federation, layout)
     if not lockstep:  # a twin trains while its last model is leaving
         sending = _predict_slowest_send(federation, network.predict_departures, message_size)
         seconds += (exchanges - 1) * max(0.0, sending - training)
@@ -125,6 +129,7 @@ def _predict_exchange_cost(
         size += extra_bytes + payload  # masked values have 64 bits
     messages = cost.full_messages + cost.small_messages
     seconds = rounds * _predict_longest_training(federation, layout)
+    seconds += _predict_longest_extraction(federation, layout)
     seconds += _predict_exchange_time(federation, cost, header_size + payload, header_size)
     warning = exchange.under_attack if federation.scenario.attacks else ""
     return {
@@ -272,12 +277,42 @@ def _count_messages_per_round(federation: Federation) -> float:
 def predict_training_time(
     federation: Federation, layout: ParameterLayout, name: str, round: int, images: int
 ) -> float:
-    """Estimate the time that a twin trains on `images` images in `round`, in virtual seconds."""
+    """Estimate the time that a twin trains on `images` images in `round`, in virtual seconds.
+
+    The time of `predict_extraction_time` is not included.
+    """
     scenario = federation.scenario.for_twin(name)
     samples = count_processed_images(scenario, federation.transfer.plan(round, layout), images)
+    work = _find_backbone(federation, layout, name, round, images).count_training_work(samples)
     settings = federation.settings
-    seconds = samples * settings.seconds_per_sample * settings.relative_training_cost(teachers=0)
+    seconds = work * settings.seconds_per_sample * settings.relative_training_cost(teachers=0)
     return seconds / federation.scanners[name].speed
+
+
+def predict_extraction_time(
+    federation: Federation, layout: ParameterLayout, name: str, images: int
+) -> float:
+    """Estimate the virtual seconds that a twin spends once on the features of frozen layers."""
+    work = _find_backbone(federation, layout, name, 0, images).count_extraction_work()
+    return work * federation.settings.seconds_per_sample / federation.scanners[name].speed
+
+
+def _find_backbone(
+    federation: Federation, layout: ParameterLayout, name: str, round: int, images: int
+) -> CachedBackbone:
+    scenario = federation.scenario.for_twin(name)
+    if not getattr(scenario.task, "repeats_inputs", False):  # only a `NetworkPolicy` has a cache
+        return CachedBackbone()
+    first = federation.shards[name].train[:1]
+    backbone = find_cached_backbone(
+        strip_extra_layout(layout),
+        federation.transfer.plan(round, layout).phase,
+        scenario.training,
+        images,
+        has_random_items=any(isinstance(one, DatasetSample) and one.is_random for one in first),
+    )
+    public_images = scenario.public_predictions.shape[0] if scenario.public_predictions else 0
+    return replace(backbone, images=backbone.images + public_images)
 
 
 def count_processed_images(scenario: Scenario, plan: TrainingPlan, images: int) -> int:
@@ -305,6 +340,14 @@ def _predict_sampled_training(
 
 def _predict_longest_training(federation: Federation, layout: ParameterLayout) -> float:
     return max(_predict_training_times(federation, layout).values(), default=0.0)
+
+
+def _predict_longest_extraction(federation: Federation, layout: ParameterLayout) -> float:
+    times = (
+        predict_extraction_time(federation, layout, name, len(shard.train))
+        for name, shard in federation.shards.items()
+    )
+    return max(times, default=0.0)
 
 
 def _predict_training_times(federation: Federation, layout: ParameterLayout) -> dict[str, float]:

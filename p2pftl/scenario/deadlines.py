@@ -25,6 +25,7 @@ from p2pftl.scenario.cost import (
     count_payload_bytes,
     measure_message_size,
     predict_cloud_round_trip,
+    predict_extraction_time,
     predict_training_time,
 )
 from p2pftl.scenario.federation import SAMPLED_ROUNDS, Federation
@@ -68,7 +69,7 @@ class DeadlinePlanner:
                 deadline=scenario.cloud.deadline or needed,
                 wait=scenario.cloud.wait or _add_margin(needed, settings.cloud.wait),
             )
-            settings = replace(settings, cloud=cloud, cloud_round_time=self._bound_cloud_wait())
+            settings = replace(settings, cloud=cloud, cloud_round_time=self._bound_cloud_round())
         return replace(settings, skips_rounds=self._can_fall_behind())
 
     def list_warnings(self) -> list[str]:
@@ -111,6 +112,7 @@ class DeadlinePlanner:
         has_fixed_work = len(self._distinct_rounds) == 1 and not scenario.arrivals
         # The cloud replies to one twin after another, so they start the next round apart.
         head_start = max(self._reply_advances.values()) if scenario.cloud else 0.0
+        head_start += self._longest_extraction
         if scenario.exchange or (has_fixed_partners and has_fixed_work):
             return head_start + self._longest_round
         # A deadline that can expire must not change when a run is extended by more rounds.
@@ -118,10 +120,22 @@ class DeadlinePlanner:
         return head_start + lead * self._longest_round
 
     def _bound_cloud_wait(self) -> float:
+        return self._longest_extraction + self._bound_cloud_round()
+
+    def _bound_cloud_round(self) -> float:
         cloud = self.federation.scenario.cloud
         assert cloud is not None
         slowdown = self.federation.simulated_network.bound_link_slowdown(to_cloud=True)
         return cloud.every * self._longest_round + slowdown * self._cloud_round_trip
+
+    @cached_property
+    def _longest_extraction(self) -> float:
+        """The longest time that a twin adds to its first training for computing features."""
+        network = self.federation.simulated_network
+        return max(
+            network.bound_compute_slowdown(name) * self._predict_extraction(name)
+            for name in self.federation.topology.names
+        )
 
     @cached_property
     def _longest_round(self) -> float:
@@ -217,11 +231,13 @@ class DeadlinePlanner:
         rounds = SAMPLED_ROUNDS + (settings.cloud.every if settings.cloud else 0)
         starts = dict.fromkeys(names, 0.0)
         teachers = dict.fromkeys(names, 0)
+        extractions = {name: self._predict_extraction(name) for name in names}
         for round in filter(settings.has_exchange, range(min(rounds, settings.rounds))):
             sent = dict(starts)
             for name in names:
                 if settings.takes_part(name, round):
                     sent[name] += self._predict_training(name, round, teachers[name])
+                    sent[name] += extractions.pop(name, 0.0)
             ends = dict(sent)
             for sender in names:
                 receivers, senders, _ = find_round_partners(
@@ -303,6 +319,10 @@ class DeadlinePlanner:
     def _predict_upload(self, name: str) -> float:
         network = self.federation.simulated_network
         return network.predict_arrivals(name, [CLOUD], self._cloud_message_bytes)[CLOUD]
+
+    def _predict_extraction(self, name: str) -> float:
+        images = self.federation.settings.max_samples[name]
+        return predict_extraction_time(self.federation, self.layout, name, images)
 
     def _predict_training(self, name: str, round: int, teachers: int) -> float:
         settings = self.federation.settings

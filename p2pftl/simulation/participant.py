@@ -37,6 +37,7 @@ class ParticipantCheckpoint:
     event_queue: EventQueueState
     ledger: LedgerContent
     send_queue: SendQueue
+    cached_images: int = 0
 
 
 class SimulatedParticipant:
@@ -66,10 +67,12 @@ class SimulatedParticipant:
         self.send_queue = SendQueue.create(simulated_network.find_uplink(peer.name))
         duration = peer.settings.duration if isinstance(peer, Twin | Cloud) else None
         self._ends_at = duration or math.inf
-        samples = 0
+        samples = 0.0
         if twin and not twin.settings.sampling:  # an unsampled twin takes no time
-            samples = twin.task.workload(0, twin.get_data()).samples
+            work = twin.task.workload(0, twin.get_data())
+            samples = work.backbone.count_training_work(work.samples)
         self._first_training_time = max(self._compute_time(samples), MIN_TRAINING_TIME)
+        self._cached_images = 0  # whose features the twin has computed
         self._computed: io.TrainingEnded | None = None  # not yet ended in virtual time
         self._events: list[events.Event] = []
         self._envelopes: list[MessageInTransit] = []
@@ -93,6 +96,9 @@ class SimulatedParticipant:
 
     def start_peer(self, at: float = 0.0) -> StepResult:
         """Start the peer at virtual time `at`, or at the end of the run if that is earlier."""
+        if self.twin and self.twin.completed:  # the features on disk outlast a crash
+            work = self.twin.task.workload(self.twin.completed - 1, self.twin.get_data())
+            self._cached_images = work.backbone.images
         self._feed(min(at, self._ends_at), io.Start())
         if self.twin and self._ends_at < math.inf:
             self.event_queue.push(self._ends_at, QueueEventKind.TIME_UP)
@@ -154,6 +160,7 @@ class SimulatedParticipant:
             self.event_queue.save_state(),
             self.ledger.content,
             self.send_queue,
+            self._cached_images,
         )
 
     def load_checkpoint(self, saved: ParticipantCheckpoint) -> StepResult:
@@ -164,6 +171,7 @@ class SimulatedParticipant:
         """
         self.ledger.content = saved.ledger
         self.send_queue = saved.send_queue
+        self._cached_images = saved.cached_images
         self.peer.load_checkpoint(saved.peer)
         self.event_queue.restore_state(saved.event_queue)
         return self._build_step_result(round_done=False)
@@ -197,9 +205,14 @@ class SimulatedParticipant:
         name = self.peer.name
         slowdown = self.simulated_network.get_compute_slowdown(name, t)
         slowdown *= self.simulated_network.get_round_slowdown(name, work.round)
-        nominal = max(self._compute_time(work.samples), MIN_TRAINING_TIME)
+        samples = work.backbone.count_training_work(work.samples)
+        nominal = max(self._compute_time(samples), MIN_TRAINING_TIME)
         training = max(self._min_training_time, nominal * (work.relative_cost * slowdown))
         until = t + training
+        if work.has_samples:
+            extraction = work.backbone.count_extraction_work(self._cached_images)
+            until += self._compute_time(extraction) * slowdown
+            self._cached_images = max(self._cached_images, work.backbone.images)
         if self.twin and not self.twin.settings.pace.lockstep:
             # Sending blocks, as on a socket. Otherwise the queue could grow in every round.
             until = max(until, self.send_queue.drained_at)

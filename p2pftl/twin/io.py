@@ -7,11 +7,11 @@ simulator and the live node are the two drivers. All times are seconds on the pe
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from p2pftl.core.events import Event
-from p2pftl.learning.interfaces import LocalTrainingResult, TrainingDiverged
+from p2pftl.learning.interfaces import CachedBackbone, LocalTrainingResult, TrainingDiverged
 from p2pftl.twin.checkpoint import PeerCheckpoint
 from p2pftl.twin.transport.messages import Message, MessageHeader
 
@@ -130,12 +130,14 @@ class StartTraining:
     Attributes:
         samples: training samples that will be seen, repeats counted
         relative_cost: cost per sample, relative to training without teachers
+        backbone: the frozen layers that the samples skip, because their features are cached
     """
 
     round: int
     has_samples: bool
     samples: int
     relative_cost: float = 1.0
+    backbone: CachedBackbone = field(default_factory=CachedBackbone)
 
 
 Input = (

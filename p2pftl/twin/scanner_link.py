@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from p2pftl.core import codes
@@ -110,7 +111,8 @@ class SimulatedScannerLink:
         known = self._current_data
         data = CurrentData(version, cohorts, retracts=self._shared.retracts)
         if data != known or (studies and not known.cohorts):
-            self._current_data = data
+            acquired = self.archive.count_acquired_images() if self.archive else 0
+            self._current_data = replace(data, acquired_images=acquired)
         return self._current_data
 
     def save_state(self) -> LinkState:

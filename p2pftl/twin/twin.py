@@ -337,7 +337,9 @@ class Twin:
         teachers = len({update.sender for update in training.teachers})
         cost = self.settings.relative_training_cost(teachers)
         distilled = work.distilled_samples if teachers and has_samples else 0
-        self.emit(io.StartTraining(number, has_samples, work.samples + distilled, cost))
+        self.emit(
+            io.StartTraining(number, has_samples, work.samples + distilled, cost, work.backbone)
+        )
         self.shared_model = replace(self.shared_model, samples=samples)
         self.attack_hooks.start_training(self.shared_model.vector)
 

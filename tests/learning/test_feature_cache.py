@@ -14,6 +14,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
+from p2pftl.learning.cached_backbone import count_frozen_groups
 from p2pftl.learning.config import ComputeSettings, FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.feature_cache import AugmentedView, CachedFeatures
 from p2pftl.learning.feature_store import ENTRY_BYTES
@@ -21,7 +22,7 @@ from p2pftl.learning.networks.backbones import BACKBONES
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
-from p2pftl.learning.training_loop import TrainingResult, count_frozen_groups
+from p2pftl.learning.training_loop import TrainingResult
 from p2pftl.learning.transfer import Full, Head, Transfer
 from tests.support.cases import keep_fast
 from tests.support.learning.blobs import blobs

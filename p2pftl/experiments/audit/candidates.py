@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from p2pftl.core.params import Vector
+from p2pftl.learning.cached_backbone import count_frozen_groups
 from p2pftl.learning.interfaces import Batch
 from p2pftl.learning.phase_optimizer import FlatOptimizerState
 from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining
@@ -19,7 +20,6 @@ from p2pftl.learning.training_loop import (
     Objective,
     RowIndices,
     TrainingResult,
-    count_frozen_groups,
     train_network,
     use_isolated_random_state,
 )

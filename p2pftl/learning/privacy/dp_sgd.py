@@ -43,6 +43,7 @@ from p2pftl.core.utils.progress import track_items
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.algorithms.hooks import TrainingHooks
 from p2pftl.learning.batching import count_batches, iterate_batches
+from p2pftl.learning.cached_backbone import count_frozen_groups
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import Batch, TrainingDiverged
 from p2pftl.learning.networks.flat_module import FlatModule, FunctionalCallWrapper
@@ -53,7 +54,6 @@ from p2pftl.learning.training_loop import (
     Objective,
     TrainingKey,
     TrainingResult,
-    count_frozen_groups,
     use_isolated_random_state,
 )
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer

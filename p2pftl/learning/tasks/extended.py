@@ -60,7 +60,8 @@ class ExtendedLearner(Generic[P]):
         available = workload.available_samples
         seen = samples_seen(self.base.training_config, plan, available)
         samples = self.policy.equivalent_samples(seen, available)
-        return replace(workload, shared=plan.shared, samples=samples)
+        backbone = self.base.find_cached_backbone(plan, data)
+        return replace(workload, shared=plan.shared, samples=samples, backbone=backbone)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         """Return the metrics of the model."""

@@ -11,6 +11,7 @@ from p2pftl.core.params import ParameterLayout, Vector, count_elements
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import (
+    CachedBackbone,
     CurrentData,
     LocalTrainingResult,
     OptimizerState,
@@ -62,9 +63,13 @@ class Learner:
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
         plan = self.training_plan(round)
         available = len(self.cohort("train", data))
-        return RoundWorkload(
-            plan.shared, samples_seen(self.training_config, plan, available), available
-        )
+        samples = samples_seen(self.training_config, plan, available)
+        backbone = self.find_cached_backbone(plan, data)
+        return RoundWorkload(plan.shared, samples, available, backbone=backbone)
+
+    def find_cached_backbone(self, plan: TrainingPlan, data: CurrentData) -> CachedBackbone:
+        """Return the frozen layers whose features are cached. By default there are none."""
+        return CachedBackbone()
 
     def train_locally(
         self,

@@ -24,7 +24,9 @@ from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, get_policy_file, 
 from p2pftl.core.utils.optional import suggest_install
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.cohort import Cohort
+from p2pftl.data.datasets.cohort import DatasetCohort
 from p2pftl.learning.augmentation import is_sharpening
+from p2pftl.learning.cached_backbone import count_frozen_groups, find_cached_backbone
 from p2pftl.learning.config import (
     ComputeSettings,
     CustomModelSpec,
@@ -39,6 +41,7 @@ from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
 from p2pftl.learning.distillation.losses import compute_embeddings, train_with_distillation
 from p2pftl.learning.feature_cache import AugmentedView, CachedFeatures
 from p2pftl.learning.interfaces import (
+    CachedBackbone,
     CurrentData,
     LocalTrainingResult,
     OptimizerState,
@@ -63,9 +66,9 @@ from p2pftl.learning.tasks.learner import Learner
 from p2pftl.learning.tasks.network_objective import NetworkObjective
 from p2pftl.learning.training_loop import (
     TrainingKey,
-    count_frozen_groups,
     use_isolated_random_state,
 )
+from p2pftl.learning.transfer import TrainingPlan
 
 T = TypeVar("T")
 
@@ -217,6 +220,18 @@ class NetworkLearner(Learner):
         if self.receive_only:
             return replace(workload, available_samples=0, receive_only=True)
         return workload
+
+    def find_cached_backbone(self, plan: TrainingPlan, data: CurrentData) -> CachedBackbone:
+        if not self.policy.repeats_inputs:
+            return CachedBackbone()
+        cohort = self.cohort("train", data)
+        return find_cached_backbone(
+            self.layout,
+            plan.phase,
+            self.training_config,
+            max(len(cohort), data.acquired_images),
+            has_random_items=isinstance(cohort, DatasetCohort) and cohort.is_random,
+        )
 
     def train_locally(
         self,

@@ -41,8 +41,11 @@ class PredictionsLearner(ExtendedLearner[ParameterExtension]):
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
         plan = self.base.training_plan(round)
-        distilled = samples_seen(self.base.training_config, plan, self.layout.shapes[-1][0])
-        return replace(super().workload(round, data), distilled_samples=distilled)
+        public_images = self.layout.shapes[-1][0]
+        distilled = samples_seen(self.base.training_config, plan, public_images)
+        workload = super().workload(round, data)
+        backbone = replace(workload.backbone, images=workload.backbone.images + public_images)
+        return replace(workload, distilled_samples=distilled, backbone=backbone)
 
     def train_locally(
         self,

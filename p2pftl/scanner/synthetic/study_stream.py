@@ -209,6 +209,11 @@ class StudyArchive:
         """Number of images left out because of a quarantine, as of the last `select_studies`."""
         return self._available_studies.quarantined_images
 
+    def count_acquired_images(self) -> int:
+        """Count the training images of all studies so far, including those that were replaced."""
+        patients = (patient for patient in self.patients.values() if patient.part == "train")
+        return sum(len(patient.samples) * len(self.studies[patient.key]) for patient in patients)
+
     @property
     def selected_times(self) -> set[float]:
         """Acquisition times of the new studies in use, as of the last `select_studies`."""

@@ -18,7 +18,12 @@ from p2pftl.gossip_lda.learner import LdaLearner
 from p2pftl.gossip_lda.policy import LdaHead, Records
 from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
-from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, RoundWorkload
+from p2pftl.learning.interfaces import (
+    CachedBackbone,
+    CurrentData,
+    LocalTrainingResult,
+    RoundWorkload,
+)
 from p2pftl.learning.lda.class_statistics import compute_class_statistics
 from p2pftl.learning.lda.ridge import fit_linear_discriminant
 from p2pftl.learning.privacy.ledger import SimulatedLedger
@@ -62,6 +67,9 @@ class Embedded:
 
     def training_plan(self, round: int) -> TrainingPlan:
         return Head().plan(round, self.layout)
+
+    def find_cached_backbone(self, plan: TrainingPlan, data: CurrentData) -> CachedBackbone:
+        return CachedBackbone()
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
         self.now[:] = [self.studies(round)]
