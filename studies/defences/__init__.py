@@ -18,13 +18,14 @@ from studies.measure import run_experiment, tune_variant
 from studies.study import Experiment, Results, Study, Variants
 
 DEFENCES = {
-    "unprotected": "plain mean",
-    "gossip": "update filter",
+    "unprotected": "no filter",
+    "gossip": "default filter",
     "gossip-robust": "robust gossip",
 }
 ATTACKS = {
     "none": "[]",
     **{use: f"[{{use: {use}, twins: [ct-01]}}]" for use in ("sign_flip", "label_flip", "alie")},
+    "huge_noise": "[{use: noise, twins: [ct-01], sigma: 1.0e6}]",
 }
 HONEST = ",".join(f"ct-0{number}" for number in range(2, 9))
 BUDGETS = {"plain": "no privacy", "epsilon-8": "epsilon 8", "epsilon-1": "epsilon 1"}
