@@ -31,7 +31,7 @@ def _list_notes(row: Variant, trials: Sequence[TrialResult]) -> Iterator[str]:
     if row.name in METHODS and not row.bound:
         is_other_method = scenario.method not in (None, row.name)
         if has_swapped_policy or is_other_method:
-            yield f"is {describe_method(scenario)}"
+            yield f"runs the method {describe_method(scenario)}"
     yield from row.notes
     if scenario.head_presets:
         yield describe_head_presets(scenario.head_presets)

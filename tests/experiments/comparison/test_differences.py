@@ -94,5 +94,5 @@ def test_override_that_a_variant_replaces_is_reported(tmp_path: Path) -> None:
 def test_row_with_the_name_of_a_method_reports_its_swapped_policy(tmp_path: Path) -> None:
     rows = load_methods(write(tmp_path, aggregator="median"), (), "gossip,gossip_robust")
     notes = list_setting_notes(rows, ())
-    assert "gossip: is gossip (aggregator: median)" in notes
-    assert "gossip_robust: is gossip_robust (aggregator: median)" in notes
+    assert "gossip: runs the method gossip (aggregator: median)" in notes
+    assert "gossip_robust: runs the method gossip_robust (aggregator: median)" in notes

@@ -245,7 +245,11 @@ class ComparisonResults:
             for row in rows
         }
         of_variants = {row.variant: [[*self._check_variant(row)]] for row in rows}
-        of_settings = {row.name: [list_setting_findings(row.scenario)] for row in self.variants}
+        # `list_setting_notes` reports the presets of a trained head, and the keys left out.
+        of_settings = {
+            row.name: [list_setting_findings(replace(row.scenario, head_presets={}, load_notes=()))]
+            for row in self.variants
+        }
         findings = [
             *self._check_repeats(),
             *merge_findings(of_settings),
