@@ -88,10 +88,9 @@ def test_plain_filter_accepts_a_large_site_among_sites_that_hardly_left_zero() -
     assert update_filter(*small, OWN, own=None, is_strict=False) == [""] * 5
 
 
-def test_filter_accepts_two_uploads_whose_statistics_are_both_large() -> None:
-    in_hounsfield_units = scale_tensor("variance", 1e6)
-    uploads = in_hounsfield_units, in_hounsfield_units
-    assert update_filter(*uploads, own=None, is_strict=False) == ["", ""]
+@pytest.mark.parametrize("own", [OWN, None])
+def test_plain_filter_accepts_statistics_of_inputs_in_hounsfield_units(own: Vector | None) -> None:
+    assert update_filter(scale_tensor("variance", 1e6), own=own, is_strict=False) == [""]
 
 
 def test_update_filter_distinguishes_tensor_kinds_in_partially_shared_model() -> None:
