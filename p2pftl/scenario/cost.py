@@ -48,7 +48,7 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> PredictedCo
     messages = messages_per_round * exchanges
     size = messages * message_size
     seconds = training * rounds + transit * (exchanges if lockstep else 1)
-    seconds += _predict_longest_extraction(federation, layout)
+    seconds += _predict_extraction_delay(federation, layout)
     if not lockstep:  # a twin trains while its last model is leaving
         sending = _predict_slowest_send(federation, network.predict_departures, message_size)
         seconds += (exchanges - 1) * max(0.0, sending - training)
@@ -129,7 +129,7 @@ def _predict_exchange_cost(
         size += extra_bytes + payload  # masked values have 64 bits
     messages = cost.full_messages + cost.small_messages
     seconds = rounds * _predict_longest_training(federation, layout)
-    seconds += _predict_longest_extraction(federation, layout)
+    seconds += _predict_extraction_delay(federation, layout)
     seconds += _predict_exchange_time(federation, cost, header_size + payload, header_size)
     warning = exchange.under_attack if federation.scenario.attacks else ""
     return {
@@ -342,12 +342,17 @@ def _predict_longest_training(federation: Federation, layout: ParameterLayout) -
     return max(_predict_training_times(federation, layout).values(), default=0.0)
 
 
-def _predict_longest_extraction(federation: Federation, layout: ParameterLayout) -> float:
-    times = (
-        predict_extraction_time(federation, layout, name, len(shard.train))
+def _predict_extraction_delay(federation: Federation, layout: ParameterLayout) -> float:
+    """Estimate how long the run waits for features. A twin computes them when it first trains."""
+    pending = {
+        name: predict_extraction_time(federation, layout, name, len(shard.train))
         for name, shard in federation.shards.items()
-    )
-    return max(times, default=0.0)
+    }
+    sampling = federation.settings.sampling
+    if sampling is None:
+        return max(pending.values(), default=0.0)
+    rounds = range(min(federation.scenario.rounds, MAX_INSPECTED_ROUNDS))
+    return sum(max(pending.pop(name, 0.0) for name in sampling.draw_twins(one)) for one in rounds)
 
 
 def _predict_training_times(federation: Federation, layout: ParameterLayout) -> dict[str, float]:

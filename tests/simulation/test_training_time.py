@@ -103,3 +103,11 @@ def test_new_studies_that_replace_old_ones_are_charged(tmp_path: Path) -> None:
     arrivals = "arrivals={rate: 2000, start: 1.0, keep: 1}"
     _, seconds, _ = time_training(tmp_path, arrivals, "live.round_seconds=20")
     assert min(seconds["ct-01"]) > 0.9
+
+
+@pytest.mark.slow
+def test_plan_predicts_that_sampled_twins_compute_their_features_in_turn(tmp_path: Path) -> None:
+    overrides = "method=fedavg", "cloud.fraction=0.5", "rounds=6"
+    plan, seconds, end = time_training(tmp_path, *overrides)
+    assert len(seconds) == 2
+    assert plan.cost["virtual_seconds"] == pytest.approx(end, rel=0.1)
