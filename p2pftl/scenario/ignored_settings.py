@@ -63,6 +63,11 @@ def list_ignored_settings(scenario: Scenario) -> list[str]:
     return [*notes, *_note_late_clustering(scenario)]
 
 
+def list_ignored_keys(scenario: Scenario) -> list[str]:
+    """List the dotted keys whose values have no effect under the scenario's method."""
+    return [key for keys, _ in _list_unused_keys(scenario) for key in keys]
+
+
 def _note_late_clustering(scenario: Scenario) -> Iterator[str]:
     cloud = scenario.cloud
     if cloud and cloud.coordinator.aggregations_before_clustering:

@@ -129,7 +129,7 @@ def load_scenario(
 class ScenarioLayers:
     """A scenario file with its overrides, from which the scenario and its variants are loaded.
 
-    See `load_scenario` for the arguments and errors.
+    See `load_scenario` for the arguments and errors, and `fill_presets` for `has_rival`.
 
     Attributes:
         overrides: the overrides, except those that edit the variants
@@ -143,12 +143,14 @@ class ScenarioLayers:
         *,
         document: Document | None = None,
         skip_source_task: bool = False,
+        has_rival: bool = False,
     ) -> None:
         settings = [parse_override(override) for override in overrides]
         edits = [setting for setting in settings if setting.path[0] == "variants"]
         self.path = path
         self.overrides = [setting for setting in settings if setting.path[0] != "variants"]
         self._skip_source_task = skip_source_task
+        self._has_rival = has_rival
         self._file = apply_overrides(document or read_document(path), edits)
         self.variants = _read_variants(self._file)
 
@@ -173,7 +175,7 @@ class ScenarioLayers:
             kind: the word that precedes `name` in an error
         """
         try:
-            document, removed = _merge_layers(self._file, layers)
+            document, removed = _merge_layers(self._file, layers, has_rival=self._has_rival)
             scenario = _check_scenario(document, self.path, name, self._skip_source_task)
         except P2pftlError as error:
             if name == BASE or error.where == f"{kind} {name}":
@@ -244,7 +246,7 @@ class ScenarioLayers:
 
 
 def _merge_layers(
-    file: Document, layers: Sequence[Sequence[Setting]]
+    file: Document, layers: Sequence[Sequence[Setting]], *, has_rival: bool = False
 ) -> tuple[Document, list[str]]:
     """Apply the layers to the file in order, and fill in the presets of the last method.
 
@@ -265,7 +267,9 @@ def _merge_layers(
         document = apply_overrides(document, layer)
         overridden.update(setting.path for setting in layer)
     earlier = [name for name in earlier_methods if name]
-    document = fill_presets(document, earlier, keeps_rounds=("rounds",) in overridden)
+    document = fill_presets(
+        document, earlier, keeps_rounds=("rounds",) in overridden, has_rival=has_rival
+    )
     return drop_cloud_incidents(document) if had_cloud else document, removed
 
 

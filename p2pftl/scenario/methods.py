@@ -123,8 +123,8 @@ class Method:
         return bool(self.keys["partners"] != "none")
 
     def get_policy(self, key: str) -> object:
-        """Return the name of the method's policy for a key, or whether it has a proximal term."""
-        return _name_policy(get_value(self.presets, _split(key), _DEFAULT_POLICIES[key]))
+        """Return the name of the method's policy for a key, or whether a numeric key is on."""
+        return _name_policy(get_value(self.presets, _split(key), _DEFAULT_POLICIES.get(key, 0)))
 
 
 def _gossip(summary: str, **keys: object) -> Method:
@@ -276,7 +276,9 @@ def _suits_method(key: str, value: object, old: Method, new: Method, is_overridd
     return is_overridden or stated != before or stated == after
 
 
-def fill_presets(document: Document, earlier: Sequence[str], *, keeps_rounds: bool) -> Document:
+def fill_presets(
+    document: Document, earlier: Sequence[str], *, keeps_rounds: bool, has_rival: bool = False
+) -> Document:
     """Fill in the presets of the document's `method`, where the document has no value.
 
     A mapping without `use`, such as `cloud: {every: 2}`, configures the method's policy.
@@ -285,15 +287,15 @@ def fill_presets(document: Document, earlier: Sequence[str], *, keeps_rounds: bo
         earlier: the methods that this one has replaced, whose conditions it inherits
         keeps_rounds: whether `rounds` also holds for a head that replaces the closed-form head.
             The file's rounds do not, because they count the few exchanges of statistics.
+        has_rival: whether the run is compared with one that has the closed-form head
 
     Raises:
         ScenarioError: E126 if there is no such method
     """
     name = document.value.get("method")
-    if name is None:
-        return document
     place = document.get_file_location(("method",))
-    document = _fill(document, find_method(name, place).presets, _PresetPlace(place))
+    method = find_method(DEFAULT_METHOD if name is None else name, place)
+    document = _fill(document, method.presets if name else {}, _PresetPlace(place))
     for other in reversed(earlier):
         conditions = dict(METHODS[other].conditions)
         conditions.pop("knowledge", None)
@@ -301,14 +303,16 @@ def fill_presets(document: Document, earlier: Sequence[str], *, keeps_rounds: bo
             conditions |= {"knowledge": "lda", "exchange": "records"}
         document = _fill(document, conditions, _PresetPlace(place))
     trains_head = (
-        _read_policy(document.value, "transfer", METHODS[name]) == "head"
-        and _read_policy(document.value, "knowledge", METHODS[name]) != "lda"
+        _read_policy(document.value, "transfer", method) == "head"
+        and _read_policy(document.value, "knowledge", method) != "lda"
     )
-    if "gossip_lda" not in earlier or not trains_head:
+    if not (trains_head and (has_rival or "gossip_lda" in earlier)):
         return document
     presets = _choose_head_presets(document)
     rounds = document.value.get("rounds")
-    if not keeps_rounds and isinstance(rounds, int) and rounds < presets["rounds"]:
+    if "gossip_lda" not in earlier:  # the rounds were stated for a trained head
+        presets = {"training": presets["training"]}
+    elif not keeps_rounds and isinstance(rounds, int) and rounds < presets["rounds"]:
         document = remove_value(document, ("rounds",))
     return _fill(document, presets, _HeadPresetPlace(place))
 
@@ -439,8 +443,12 @@ def describe_method(scenario: Any) -> str:
 
 
 def _list_policies(scenario: Any) -> dict[str, object]:
-    """Return a `Scenario`'s value for each key of `_DEFAULT_POLICIES`."""
-    switches = {"pooled": scenario.pooled, "training.proximal": scenario.training.proximal > 0}
+    """Return a `Scenario`'s value for each key of `_DEFAULT_POLICIES`, and its drift correction."""
+    switches = {
+        "pooled": scenario.pooled,
+        "training.proximal": scenario.training.proximal > 0,
+        "training.drift_correction": scenario.training.drift_correction > 0,
+    }
     policies = {key: getattr(scenario, key) for key in _DEFAULT_POLICIES if key not in switches}
     policies["cloud"] = scenario.cloud and scenario.cloud.coordinator
     names = {key: policy and get_policy_name(policy) for key, policy in policies.items()}

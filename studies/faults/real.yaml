@@ -13,7 +13,7 @@ data:
   validation: 0.15
 model: {use: timm/resnet18.a1_in1k, size: 224}
 transfer: head
-training: {decay: 0.9, batch: 32, steps: 8, loss: balanced, seconds_per_sample: 0.005}
+training: {decay: 0.9, momentum: 0.9, batch: 32, steps: 8, loss: balanced, seconds_per_sample: 0.005}
 models: none
 previews: false
 live: {round_seconds: 4}        # so that a fault hits the same rounds of every method

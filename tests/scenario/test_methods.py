@@ -164,6 +164,10 @@ def test_key_that_makes_another_method_is_refused_with_its_name(
         ({"method": "gossip", "knowledge": "distil"}, "gossip (knowledge: distil)"),
         ({"method": "gossip_robust", "aggregator": "median"}, "gossip_robust (aggregator: median)"),
         ({"method": "fedavg", "cloud": "robust"}, "fedavg (cloud: robust)"),
+        (
+            {"method": "fedavg", "training": {"drift_correction": 0.5}},
+            "fedavg (training.drift_correction: on)",
+        ),
         ({"method": "fedadam", "training": {"proximal": 1}}, "fedadam (training.proximal: on)"),
         (
             {"method": "hybrid", "cloud": "fedavgm", "codec": "half"},

@@ -10,6 +10,8 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.given_objects import list_given_objects
 from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.csv_cells import unescape_formula
@@ -76,6 +78,10 @@ def compare(
     from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
     from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 
+    if methods is not None and settings.get("variants"):
+        problem = "methods and variants are both given, but the methods would replace the variants"
+        fix = 'name the method in each variant, as in {"method": "fedavg", "rounds": 5}'
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     if methods is None and scenario is None and "variants" not in settings:
         methods = DEFAULT_METHODS
     source = scenario if isinstance(scenario, Mapping | None) else Path(scenario).expanduser()

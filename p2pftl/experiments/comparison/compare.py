@@ -29,7 +29,11 @@ from p2pftl.experiments.comparison.analysis.run_results import (
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.analysis.targets import parse_target
 from p2pftl.experiments.comparison.bounds import add_reference_variants, apply_seed
-from p2pftl.experiments.comparison.differences import check_variants_differ, describe_variants
+from p2pftl.experiments.comparison.differences import (
+    check_variants_differ,
+    describe_variants,
+    note_equivalent_variants,
+)
 from p2pftl.experiments.comparison.fairness_checks import check_fairness
 from p2pftl.experiments.comparison.methods import load_methods
 from p2pftl.experiments.comparison.output import html_report, result_files
@@ -263,24 +267,34 @@ def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list
         problem = "--grid cannot be combined with --methods or --variants"
         fix = "make the methods an axis of the grid, such as --grid method=gossip,fedavg"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
-    folds = _list_fold_settings(options.folds)
-    if options.axes:
-        rows = expand_grid(options.file, options.settings, options.axes, folds)
-    elif options.methods is not None:
-        rows = load_methods(options.file, options.settings, options.methods, folds)
-    else:
-        rows = load_variants(options.file, options.settings, options.variants, folds)
-        written = read_document(options.file).value.get("variants") or ()
-        names = [*(row.name for row in rows), *written, *METHODS]
-        if tuning:
-            for name in tuning.variants:
-                _require_known_name(name, "tune.variants", names)
-        if options.variants is not None:
-            rows = select_variants(rows, options.variants)
+    rows = _read_rows(options, tuning, has_rival=False)
+    policies = [row.scenario.knowledge for row in rows]
+    if any(policy and policy.has_closed_form_head for policy in policies):
+        rows = _read_rows(options, tuning, has_rival=True)
     if any(row.scenario.privacy for row in rows):  # all variants must test the same patients
         rows = [replace(row, scenario=row.scenario.with_private_split()) for row in rows]
     check_variants_differ(rows, tuning)
+    rows = note_equivalent_variants(rows)
     return add_reference_variants(rows, options.file) if options.bounds else rows
+
+
+def _read_rows(
+    options: ComparisonOptions, tuning: TuningSection | None, *, has_rival: bool
+) -> list[Variant]:
+    file = options.file
+    settings = options.settings
+    folds = _list_fold_settings(options.folds)
+    if options.axes:
+        return expand_grid(file, settings, options.axes, folds, has_rival=has_rival)
+    if options.methods is not None:
+        return load_methods(file, settings, options.methods, folds, has_rival=has_rival)
+    rows = load_variants(file, settings, options.variants, folds, has_rival=has_rival)
+    written = read_document(file).value.get("variants") or ()
+    names = [*(row.name for row in rows), *written, *METHODS]
+    if tuning:
+        for name in tuning.variants:
+            _require_known_name(name, "tune.variants", names)
+    return rows if options.variants is None else select_variants(rows, options.variants)
 
 
 @dataclass

@@ -14,6 +14,7 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.experiments.comparison.run_matrix import Variant
+from p2pftl.scenario.ignored_settings import list_ignored_keys
 from p2pftl.scenario.parsing.error_messages import format_key_path
 from p2pftl.scenario.parsing.overrides import get_value, remove_value
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath
@@ -30,24 +31,43 @@ def check_variants_differ(rows: Sequence[Variant], tuning: TuningSection | None)
     """Raise E613 if two variants are the same experiment, or would be after their tuning."""
     seen: dict[str, Variant] = {}
     for row in rows:
-        settings = Document(_list_settings(row), {}, {})
         tuned = {**tuning.values, **tuning.variants.get(row.name, {})} if tuning else {}
-        for key in tuned:
-            settings = remove_value(settings, tuple(key.split(".")))
-        first = seen.setdefault(dump_yaml({"settings": settings.value, "tuned": tuned}), row)
+        # A grid cannot leave out single points, so `note_equivalent_variants` reports those.
+        ignored = [] if row.grid_point else list_ignored_keys(row.scenario)
+        settings = _list_settings(row, without=[*tuned, *ignored])
+        first = seen.setdefault(dump_yaml({"settings": settings, "tuned": tuned}), row)
         if first is row:
             continue
         problem = f"{first.name} and {row.name} are the same experiment"
-        if _list_settings(first) != _list_settings(row):
-            problem += ": they differ only in keys whose values `tune` replaces"
-            fix = "remove one of them, or remove those keys from tune.values"
+        fix = "remove one of them, or change one of its settings"
+        if paths := list(_list_differences(_list_settings(first), _list_settings(row))):
+            keys = ", ".join(map(format_key_path, paths))
+            reason = "`tune` replaces or the method ignores" if tuned else "the method ignores"
+            problem += f": they differ only in {keys}, which {reason}"
         elif first.is_base:
             problem += f": {row.name} changes no setting of the scenario itself"
             fix = f"change a setting, or write {row.name}: {{}} to give the scenario that name"
         else:
             problem += ": all their settings are equal"
-            fix = "remove one of them, or change one of its settings"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
+
+
+def note_equivalent_variants(rows: Sequence[Variant]) -> list[Variant]:
+    """Return the variants, with a note on each that repeats an earlier one in effect.
+
+    This happens if all methods are run on several graphs, although some never gossip.
+    """
+    seen: dict[str, str] = {}
+    noted = []
+    for row in rows:
+        scenario = row.scenario
+        settings = _list_settings(row, without=list_ignored_keys(scenario))
+        if not scenario.uses_gossip:
+            settings["topology"] = list(scenario.topology.build(scenario.seed).names)
+        first = seen.setdefault(dump_yaml(settings), row.name)
+        note = f"differs from {first} only in settings that its method does not use"
+        noted.append(row if first == row.name else replace(row, notes=(*row.notes, note)))
+    return noted
 
 
 def describe_variants(rows: Sequence[Variant], baseline: str) -> list[Variant]:
@@ -70,9 +90,11 @@ def describe_variants(rows: Sequence[Variant], baseline: str) -> list[Variant]:
     return described
 
 
-def _list_settings(row: Variant) -> dict[str, Any]:
-    settings = dump_settings(row.scenario)
-    return {key: value for key, value in settings.items() if key not in _LABEL_KEYS}
+def _list_settings(row: Variant, without: Sequence[str] = ()) -> dict[str, Any]:
+    settings = Document(dump_settings(row.scenario), {}, {})
+    for key in (*_LABEL_KEYS, *without):
+        settings = remove_value(settings, tuple(key.split(".")))
+    return dict(settings.value)
 
 
 def _list_differences(own: Any, other: Any, path: KeyPath = ()) -> Iterator[KeyPath]:

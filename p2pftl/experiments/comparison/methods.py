@@ -19,7 +19,12 @@ _SHARED_TRAINING_KEYS = ("optimizer", "reset_optimizer", "steps")
 
 
 def load_methods(
-    file: Path, settings: Sequence[Override], names: str, last: Sequence[Setting] = ()
+    file: Path,
+    settings: Sequence[Override],
+    names: str,
+    last: Sequence[Setting] = (),
+    *,
+    has_rival: bool = False,
 ) -> list[Variant]:
     """Return one variant for each method in the comma-separated `names`.
 
@@ -34,7 +39,7 @@ def load_methods(
     chosen = list(dict.fromkeys(part.strip() for part in names.split(",")))
     for name in chosen:
         find_method(name, "--methods")
-    layers = ScenarioLayers(file, settings)
+    layers = ScenarioLayers(file, settings, has_rival=has_rival)
     loaded = {}
     for name in [name for name in chosen if name not in BOUNDS] or chosen:
         changes = [make_setting("method", name, f"method {name}")]

@@ -180,6 +180,8 @@ def load_variants(
     settings: Sequence[Override],
     names: str | None = None,
     last: Sequence[Setting] = (),
+    *,
+    has_rival: bool = False,
 ) -> list[Variant]:
     """Return the variants of a scenario file.
 
@@ -191,11 +193,12 @@ def load_variants(
         settings: changes such as "rounds=5", which come before those of a variant
         names: comma-separated names of the variants that `settings` must suit, by default all
         last: changes that come after those of a variant
+        has_rival: whether a trained head gets the presets for competing with a closed-form one
 
     Raises:
         P2pftlError: if the scenario or a variant is invalid
     """
-    layers = ScenarioLayers(file, settings)
+    layers = ScenarioLayers(file, settings, has_rival=has_rival)
     running = [BASE, *layers.variants]
     if names is not None:
         chosen = [part.strip() for part in names.split(",")]
@@ -285,7 +288,12 @@ def select_variants(variants: Sequence[Variant], names: str) -> list[Variant]:
 
 
 def expand_grid(
-    file: Path, settings: Sequence[Override], axes: Sequence[str], last: Sequence[Setting] = ()
+    file: Path,
+    settings: Sequence[Override],
+    axes: Sequence[str],
+    last: Sequence[Setting] = (),
+    *,
+    has_rival: bool = False,
 ) -> list[Variant]:
     """Return one variant for each point of a grid.
 
@@ -294,6 +302,7 @@ def expand_grid(
         axes: axes of the grid as "key=1,2,3", or "key,other=[1,4],[2,2]" for keys that change
             together
         last: changes that come after those of a point
+        has_rival: see `load_variants`
 
     Raises:
         UsageError: E613 if an axis cannot be parsed, two points are equal, or there are too many
@@ -308,7 +317,7 @@ def expand_grid(
             where="--grid",
             fix="give fewer values",
         )
-    layers = ScenarioLayers(file, settings)
+    layers = ScenarioLayers(file, settings, has_rival=has_rival)
     variants = []
     for point in product(*parsed_axes):
         changes = [parse_override(text, "--grid") for text in format_grid_settings(point)]

@@ -114,8 +114,8 @@ def run_scenario(
         assert out is not None
         check_resumable(out, scenario)
         if is_complete(out, scenario):
-            hint = "; after an early stop, use --set stop=null" if scenario.stop else ""
-            line = f"the run in {out} is done; --set rounds=N gives it more rounds{hint}"
+            hint = "; after an early stop, also set stop to null" if scenario.stop else ""
+            line = f"the run in {out} is done; to continue it, set more rounds{hint}"
             return read_outcome(out, line)
     folder = RunFolder(out, scenario.name, force=force, resume=resume)
     hint = f"continue with: p2pftl run --resume {shlex.quote(str(folder.path))}"

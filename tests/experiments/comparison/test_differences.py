@@ -9,10 +9,10 @@ import pytest
 
 from p2pftl.core.errors import UsageError
 from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
-from p2pftl.experiments.comparison.differences import describe_variants
+from p2pftl.experiments.comparison.differences import describe_variants, note_equivalent_variants
 from p2pftl.experiments.comparison.methods import load_methods
 from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
-from p2pftl.experiments.comparison.run_matrix import load_variants
+from p2pftl.experiments.comparison.run_matrix import expand_grid, load_variants
 from p2pftl.experiments.comparison.setting_notes import list_setting_notes
 from tests.support.scenario.scenario_files import write
 
@@ -27,6 +27,11 @@ RATES = {"a": {"training": {"lr": 0.1}}, "b": {"training": {"lr": 0.2}}}
         ({"variants": {"a": {}, "b": {"training": {"lr": 0.05}}}}, {}, "a and b"),
         ({"variants": RATES}, {"settings": ["training.lr=0.2"]}, "gossip and b"),
         ({"variants": RATES, "tune": {"values": {"training.lr": [1, 2]}}}, {}, "gossip and a"),
+        (
+            {"method": "local", "variants": {"slow": {"links": {"latency": 1}}}},
+            {},
+            "local and slow",
+        ),
         ({}, {"axes": ["training.lr=1,1.0"]}, "lr-1 and lr-1.0"),
         (
             {"variants": {"a": {"method": "fedavg"}, "b": {"partners": "none", "cloud": "fedavg"}}},
@@ -96,3 +101,10 @@ def test_row_with_the_name_of_a_method_reports_its_swapped_policy(tmp_path: Path
     notes = list_setting_notes(rows, ())
     assert "gossip: runs the method gossip (aggregator: median)" in notes
     assert "gossip_robust: runs the method gossip_robust (aggregator: median)" in notes
+
+
+def test_method_without_gossip_on_a_second_graph_is_noted_as_a_repeat(tmp_path: Path) -> None:
+    axes = ["method=gossip,fedavg", "topology.use=ring,complete"]
+    rows = note_equivalent_variants(expand_grid(write(tmp_path), (), axes))
+    assert [len(row.notes) for row in rows] == [0, 0, 0, 1]
+    assert rows[2].name in rows[3].notes[0]

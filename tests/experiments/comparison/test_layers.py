@@ -250,3 +250,8 @@ def test_error_in_python_does_not_mention_the_set_option(command: str, keywords:
         getattr(p2pftl, command)(BASE, **keywords)
     assert caught.value.where == "keyword argument"
     assert "--set" not in str(caught.value)
+
+
+def test_methods_and_variants_as_keywords_are_refused_together() -> None:
+    with pytest.raises(P2pftlError, match="E613"):
+        p2pftl.compare(BASE, methods=["gossip", "fedavg"], variants={"long": {"rounds": 2}})

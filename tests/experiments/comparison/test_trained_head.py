@@ -158,3 +158,17 @@ def test_default_fedavg_is_as_good_as_a_hand_tuned_one_under_label_skew(
     result = p2pftl.compare(scenario, seeds=[1, 3], out=tmp_path / "out", quiet=True)
     scores = result.table.query("metric == 'f1'").set_index("variant")["mean"]
     assert scores["default"] > scores["plain"] - 0.03
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("methods", ["gossip_lda,fedavg", "fedavg,gossip"])
+def test_head_of_another_scenario_is_tuned_only_against_a_closed_form_head(
+    tmp_path: Path, methods: str
+) -> None:
+    file = write(tmp_path, model=LDA["model"], transfer="head", rounds=2)
+    result = p2pftl.compare(file, methods=methods, seeds=1, out=tmp_path / "out", quiet=True)
+    saved = yaml.safe_load((result.path / "fedavg/seed-1/scenario.yaml").read_text())
+    has_rival = "gossip_lda" in methods
+    assert (result.path / "tuning.csv").exists() == has_rival
+    assert saved["training"]["steps"] == (5 if has_rival else None)
+    assert (saved["rounds"], saved["stop"]) == (2, None)
