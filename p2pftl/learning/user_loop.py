@@ -124,6 +124,7 @@ def _copy_network(model: FlatModule, vector: Vector, trained: Sequence[str]) -> 
     empty = [one for one in members if type(one) in (OrderedDict, dict, set) and not one]
     network = copy.deepcopy(model.module, {id(one): type(one)() for one in empty})
     model.freeze()
+    model.number_types.restore(network)
     # After `network.train()`, a frozen BatchNorm would use the statistics of each batch.
     for path, layer in network.named_modules():
         has_statistics = getattr(layer, "running_mean", None) is not None

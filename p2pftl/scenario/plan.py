@@ -95,6 +95,7 @@ class Plan(Federation):
         has_constants: whether the network has frozen parameters or constant buffers
         compute_device: the device that `compute` selects on the machine that made the plan
         device_note: why the GPU of that machine is not used, or ""
+        number_types: the names of the network's floating-point types other than float32
         devices: description of each twin's simulated scanner, empty if `device` is not set
         projection: the projection applied to embeddings for private class statistics. None without
             private statistics, and in a preview.
@@ -109,6 +110,7 @@ class Plan(Federation):
     has_constants: bool = False
     compute_device: str = "cpu"
     device_note: str = ""
+    number_types: tuple[str, ...] = ()
     projection: Projection | None = None
     own_networks: Mapping[str, NetworkInfo] = field(default_factory=dict)
 
@@ -291,6 +293,9 @@ class Plan(Federation):
             "embedding": "last" if scenario.builds_on_backbone else scenario.model.embedding,
             **describe_pretraining(scenario, layout),
         }
+        if "float64" in self.number_types:
+            note = "twins store and exchange float64 weights as float32, so with about 7 digits"
+            facts["notes"] = [*facts.get("notes", ()), note]
         if settings := scenario.task.describe_settings():
             facts["settings"] = settings
         if extra_parameters := self.layout.size - layout.size:

@@ -29,7 +29,7 @@ from p2pftl.experiments.inference.card_checks import (
     validate_model_card_for_task,
 )
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PUBLIC_MODEL_FILE
-from p2pftl.learning.config import Device, DeviceChoice
+from p2pftl.learning.config import CustomModelSpec, Device, DeviceChoice
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.probes import (
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from p2pftl.learning.model_card import ModelCard
+    from p2pftl.learning.networks.flat_module import FlatModule
 
 
 @dataclass(frozen=True)
@@ -78,7 +79,7 @@ class TrainedModel:
         if self.device == "cpu":
             return self.network
         prepare_torch()  # turns off TensorFloat-32, as in training
-        return self._build_network().to(self.device)
+        return self._build_network().to_module().to(self.device)
 
     @cached_property
     def network(self) -> nn.Module:
@@ -88,9 +89,18 @@ class TrainedModel:
             P2pftlError: E620 if the task has no standalone inference network, E502 if parameters
                 are missing
         """
-        return self._build_network()
+        return self._build_network().to_module()
 
-    def _build_network(self) -> nn.Module:
+    @cached_property
+    def users_network(self) -> nn.Module:
+        """A copy of the network that the user gave, with the trained values, or else `network`."""
+        spec = self.data.model
+        is_given = isinstance(spec, CustomModelSpec) and spec.file is not None
+        if not is_given or self.task.builds_on_backbone(spec):
+            return self.network
+        return self._build_network().to_users_module()
+
+    def _build_network(self) -> FlatModule:
         network = self.task.build_inference_network(self.data, self.card["seed"])
         if network is None:
             problem = f"a model of task {self.card['task']['use']} cannot be used outside a run"
@@ -109,7 +119,7 @@ class TrainedModel:
         network.load(layout.flatten(tensors))
         for name in constants:
             state[name].copy_(state[name].new_tensor(self.tensors[name]))
-        return network.to_module()
+        return network
 
     @cached_property
     def self_check_difference(self) -> float | None:

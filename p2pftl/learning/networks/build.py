@@ -25,6 +25,7 @@ from p2pftl.learning.networks.custom_model import (
 from p2pftl.learning.networks.deep_supervision import select_and_upsample_outputs
 from p2pftl.learning.networks.flat_module import CPU_FP32, FlatModule
 from p2pftl.learning.networks.inputs import CentreCrop, CtWindowChannels, GaussianBlur, Normalise
+from p2pftl.learning.networks.number_types import convert_to_float32
 from p2pftl.learning.networks.precision import resolve_compute
 from p2pftl.learning.networks.pretrained.network import build_pretrained_network
 from p2pftl.learning.networks.standardised_head import standardise_head
@@ -84,7 +85,8 @@ def build_untraced_model(
     assert isinstance(spec, CustomModelSpec)
     with torch.random.fork_rng(devices=[]), translate_user_code_errors(spec, "correct the error"):
         torch.default_generator.manual_seed(derive_seed(seed, "init"))
-        module = build_custom_module(spec, None).float()
+        module = build_custom_module(spec, None)
+        number_types = convert_to_float32(module)
         structure = trace_structure(module, None, spec.layers, lambda outputs: outputs)
     layout = replace(structure.layout, channels_last=False)  # the user's code may call `view`
     if spec.weights is not None:
@@ -92,7 +94,9 @@ def build_untraced_model(
     is_partial = isinstance(transfer, PartialTransfer)
     trained = transfer.plan(0, layout).phase.trained if is_partial else layout.names
     structure = replace(structure, layout=layout, trained=trained)
-    return FlatModule(module, structure, resolve_compute(compute, spec.backbone))
+    network = FlatModule(module, structure, resolve_compute(compute, spec.backbone))
+    network.number_types = number_types
+    return network
 
 
 def describe_normalisation(network: FlatModule) -> dict[str, list[float]]:
@@ -165,7 +169,8 @@ class NetworkBuilder:
         """
         assert isinstance(self.spec, CustomModelSpec)
         with translate_user_code_errors(self.spec, "correct the error"):
-            module = build_custom_module(self.spec, outputs).float()
+            module = build_custom_module(self.spec, outputs)
+            number_types = convert_to_float32(module)
         noise = replace(self, example=torch.rand(self.example.shape, generator=torch.Generator()))
         inputs = noise.example
         normalise = None
@@ -183,6 +188,7 @@ class NetworkBuilder:
             with torch.no_grad():
                 select = choose(module, inputs)
             network = noise.wrap_as_flat_module(module, normalise, select)
+            network.number_types = number_types
             if self.needs_logits and returns_probabilities(network, noise.example):
                 raise ScenarioError(
                     codes.USER_CODE_FAILED,

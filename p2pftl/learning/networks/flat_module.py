@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -24,6 +24,7 @@ from p2pftl.learning.config import ComputeSettings
 from p2pftl.learning.networks.covariates import WithCovariates, attach_covariates, split_covariates
 from p2pftl.learning.networks.deep_supervision import DeepSupervisionOutputs
 from p2pftl.learning.networks.isolation import discard_state_changes
+from p2pftl.learning.networks.number_types import NumberTypes
 from p2pftl.learning.networks.precision import autocast_compute
 from p2pftl.learning.networks.structure import GroupedNetwork, NetworkStructure, SelectOutputs
 
@@ -93,9 +94,11 @@ class FlatModule:
         covariates: number of the channels that `forward_from` passes straight to the head
         is_private: whether the network computes under differential privacy. Features and
             embeddings are then computed image by image, and a user's network keeps no state.
+        number_types: the types that a user's network has in the user's own code
     """
 
     is_private = False
+    number_types = NumberTypes()
     _is_isolated = False
 
     def __init__(
@@ -238,6 +241,19 @@ class FlatModule:
         parts = [self.preprocess, self.module, self._select and FunctionLayer(self._select)]
         layers = [part for part in parts if part is not None]
         return (nn.Sequential(*layers) if len(layers) > 1 else self.module).eval()
+
+    def to_users_module(self) -> nn.Module:
+        """Return the user's own module in evaluation mode, with its own keys and number types.
+
+        If p2pftl prepares its inputs, hooks do so, and select the prediction from its outputs.
+        This `FlatModule` must not be used afterwards.
+        """
+        self.to_module()
+        if self.preprocess is not None:
+            self.module.register_forward_pre_hook(partial(_preprocess_input, self.preprocess))
+        if self.preprocess is not None and (select := self._select):
+            self.module.register_forward_hook(lambda _, __, outputs: select(outputs))
+        return self.number_types.restore(self.module)
 
     def list_constants(self) -> dict[str, Tensor]:
         """Return the frozen parameters and constant buffers, which are not in the vector."""
@@ -394,6 +410,12 @@ class FlatModule:
                 parameter.data = (
                     self.apply_memory_format(values) if is_ordered else values.contiguous()
                 )
+
+
+def _preprocess_input(layers: nn.Module, _: nn.Module, inputs: tuple[Tensor]) -> Tensor:
+    (images,) = inputs
+    prepared: Tensor = layers.to(images.device)(images)
+    return prepared
 
 
 def _make_contiguous(_: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:

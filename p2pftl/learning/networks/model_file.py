@@ -108,11 +108,14 @@ def read_model_file(path: Path) -> tuple[ModelCard, dict[str, Vector]]:
 def merge_lora(tensors: Mapping[str, Vector]) -> dict[str, Vector]:
     """Return the tensors with each LoRA update merged into its weight: W + scale * B @ A.
 
+    Only the layers of `transfer: lora` have a scale. Adapters of the user's own network stay.
+
     Raises:
         KeyError: if a part of an adapted layer is missing
     """
     merged = dict(tensors)
-    for path in {name.partition(".lora_A.")[0] for name in tensors if ".lora_A." in name}:
+    suffix = f".{LORA_SCALE}"
+    for path in [name.removesuffix(suffix) for name in tensors if name.endswith(suffix)]:
         down, up = (merged.pop(f"{path}.lora_{part}.default.weight") for part in "AB")
         weight = merged.pop(f"{path}.base_layer.weight")
         scale = merged.pop(f"{path}.{LORA_SCALE}")

@@ -46,6 +46,7 @@ class NetworkInfo:
         has_constants: whether it has frozen parameters or constant buffers
         compute_device: the device that `compute` selects on this machine
         device_note: why this machine's GPU is not used, or ""
+        number_types: the names of the network's floating-point types other than float32
     """
 
     layout: ParameterLayout
@@ -54,6 +55,7 @@ class NetworkInfo:
     has_constants: bool
     compute_device: str
     device_note: str
+    number_types: tuple[str, ...] = ()
 
 
 def inspect_network(
@@ -87,6 +89,14 @@ def inspect_network(
 
         check_custom_functions(training_config, task, data)
     network = task.build_inference_network(data, 0)
+    number_types = () if network is None else network.number_types.names
+    if number_types and training_config.function is None:
+        problem = (
+            f"the network has tensors of the type {' and '.join(number_types)}, but p2pftl's"
+            " training loop needs float32"
+        )
+        fix = "convert it by .float(), or pass your own `train`, which gets the network's own types"
+        raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="model", fix=fix)
     if network is not None and knowledge is not None and knowledge.uses_embeddings:
         check_embeddings(network, data.model)
     layout = task.get_layout(data) if network is None else network.layout
@@ -108,7 +118,7 @@ def inspect_network(
     layout = extend_layout(layout, data.model, knowledge)
     device = resolve_device_name(compute.device)
     note = explain_cpu_fallback(compute.device)
-    return NetworkInfo(layout, compute, normalisation, has_constants, device, note)
+    return NetworkInfo(layout, compute, normalisation, has_constants, device, note, number_types)
 
 
 def _check_training_step(data: DataShape) -> None:

@@ -1,0 +1,70 @@
+"""Convert a user's network to float32, in which twins store it, and back to its own types."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor, nn
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+
+
+@dataclass(frozen=True)
+class NumberTypes:
+    """The tensors of a network that were not float32 when it was built.
+
+    Attributes:
+        types: the type of each such tensor, by name
+        exact_values: the first values of those in float64, which float32 cannot hold
+    """
+
+    types: Mapping[str, torch.dtype] = field(default_factory=dict)
+    exact_values: Mapping[str, Tensor] = field(default_factory=dict)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of the types, such as "bfloat16"."""
+        return tuple(sorted({str(kind).removeprefix("torch.") for kind in self.types.values()}))
+
+    def restore(self, network: nn.Module) -> nn.Module:
+        """Give a float32 copy of the network its own types, in place, and return it.
+
+        A tensor that has not changed, such as a frozen one, gets back its exact values.
+        """
+        for name, tensor in _list_tensors(network).items() if self.types else ():
+            exact = self.exact_values.get(name)
+            if exact is not None and torch.equal(exact.to(tensor), tensor):
+                tensor.data = exact.to(tensor.device, copy=True)
+            elif name in self.types:
+                tensor.data = tensor.data.to(self.types[name])
+        return network
+
+
+def convert_to_float32(network: nn.Module) -> NumberTypes:
+    """Convert a network to float32 in place, and return the types that it had.
+
+    Raises:
+        ScenarioError: E128 if the network has complex weights
+    """
+    saved = network.state_dict().keys()
+    types = {}
+    exact_values = {}
+    for name, tensor in _list_tensors(network).items():
+        if tensor.is_complex() and name in saved:
+            kind = str(tensor.dtype).removeprefix("torch.")
+            problem = f"{name} has the type {kind}, but twins exchange only real numbers"
+            fix = "store it by torch.view_as_real, and call torch.view_as_complex in forward"
+            raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, fix=fix)
+        if tensor.is_floating_point() and tensor.dtype != torch.float32:
+            types[name] = tensor.dtype
+        if tensor.dtype == torch.float64 and not nn.parameter.is_lazy(tensor):
+            exact_values[name] = tensor.data
+    network.float()
+    return NumberTypes(types, exact_values)
+
+
+def _list_tensors(network: nn.Module) -> dict[str, Tensor]:
+    return dict(network.named_parameters()) | dict(network.named_buffers())

@@ -1,0 +1,170 @@
+"""The user's network comes back from a run unchanged, but for its values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.utils.data import TensorDataset
+
+import p2pftl
+from p2pftl.errors import P2pftlError
+from tests.support.cases import slow
+
+
+class Plain(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.body = nn.Linear(8, 8)
+        self.head = nn.Linear(8, 2)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return self.head(self.body(inputs).relu())
+
+
+class Tied(Plain):
+    def __init__(self) -> None:
+        super().__init__()
+        self.again = nn.Linear(8, 8)
+        self.again.weight = self.body.weight
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return super().forward(self.again(inputs))
+
+
+class Buffers(Plain):
+    def __init__(self) -> None:
+        super().__init__()
+        self.norm = nn.BatchNorm1d(8)
+        self.register_buffer("order", torch.arange(8).flip(0))
+        self.register_buffer("scale", torch.full((8,), 0.1), persistent=False)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return super().forward(self.norm(inputs[:, self.order]) * self.scale)
+
+
+class TwoNetworks(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.first = Plain()
+        self.second = Plain()
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return self.first(inputs) + self.second(inputs)
+
+
+def make_peft() -> nn.Module:
+    peft = pytest.importorskip("peft")
+    config = peft.LoraConfig(r=2, target_modules=["body"], modules_to_save=["head"])
+    return peft.get_peft_model(Plain(), config)
+
+
+def make_float64() -> nn.Module:
+    network = Plain().double()
+    nn.init.normal_(network.body.weight)  # values that float32 cannot hold
+    network.body.requires_grad_(False)
+    return network
+
+
+def make_bfloat16() -> nn.Module:
+    return Plain().bfloat16()
+
+
+def train(network: nn.Module, loader: Any, round: object) -> None:
+    optimizer = torch.optim.SGD([one for one in network.parameters() if one.requires_grad], 0.1)
+    for inputs, labels in loader:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(network(inputs), labels).backward()
+        optimizer.step()
+
+
+def evaluate(network: nn.Module, loader: Any) -> dict[str, Tensor]:
+    inputs, labels = map(torch.cat, zip(*loader, strict=True))
+    return {"loss": nn.functional.cross_entropy(network(inputs), labels)}
+
+
+def make_dataset(seed: int, kind: torch.dtype) -> TensorDataset:
+    inputs = torch.randn(60, 8, generator=torch.Generator().manual_seed(seed))
+    return TensorDataset(inputs.to(kind), (inputs.sum(1) > 0).long())
+
+
+def run_network(network: nn.Module, out: Path, **keys: Any) -> p2pftl.Run:
+    kind = next(network.parameters()).dtype.to_real()
+    return p2pftl.run(
+        model=network,
+        data={"a": make_dataset(1, kind), "b": make_dataset(2, kind)},
+        test=make_dataset(3, kind),
+        rounds=1,
+        seed=1,
+        out=out,
+        quiet=True,
+        report=False,
+        **keys,
+    )
+
+
+@pytest.mark.parametrize("has_evaluate", [True, slow(False)], ids=["evaluate", "classifier"])
+@pytest.mark.parametrize(
+    "build", [Plain, Tied, Buffers, TwoNetworks, make_float64, make_bfloat16, slow(make_peft)]
+)
+def test_trained_network_has_the_keys_and_types_of_the_given_one(
+    tmp_path: Path, build: Callable[[], nn.Module], has_evaluate: bool
+) -> None:
+    network = build()
+    before = {name: one.clone() for name, one in network.state_dict().items()}
+    own = {"evaluate": evaluate, "monitor": {"loss": "min"}} if has_evaluate else {}
+    run = run_network(network, tmp_path / "run", train=train, **own)
+    trained = run.twin("a").model()
+    after = trained.state_dict()
+    assert type(trained) is type(network)
+    assert {name: one.dtype for name, one in after.items()} == {
+        name: one.dtype for name, one in before.items()
+    }
+    for name, parameter in network.named_parameters():
+        assert trained.get_parameter(name).requires_grad == parameter.requires_grad
+        if not parameter.requires_grad:
+            assert torch.equal(after[name], before[name]), name
+    assert len([*trained.parameters()]) == len([*network.parameters()])  # ties are kept
+    network.load_state_dict(after, strict=True)
+    kind = next(network.parameters()).dtype
+    with torch.no_grad():
+        loss = evaluate(network.eval(), [make_dataset(3, kind).tensors])["loss"]
+    # p2pftl scores a classifier in float32.
+    tolerance = 0.02 if kind == torch.bfloat16 and not has_evaluate else 1e-5
+    assert float(loss) == pytest.approx(run.summary["twins"]["a"]["test"]["loss"], abs=tolerance)
+    assert any("float64" in one.text for one in run.findings) == (kind == torch.float64)
+
+
+def test_network_whose_head_alone_is_trained_comes_back_with_its_keys(tmp_path: Path) -> None:
+    trained = run_network(Plain(), tmp_path / "run", transfer="head").twin("a").model()
+    Plain().load_state_dict(trained.state_dict(), strict=True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "keys"), [(torch.float64, {}), (torch.complex64, {"train": train})]
+)
+def test_number_type_that_cannot_be_kept_is_refused_by_name(
+    tmp_path: Path, kind: torch.dtype, keys: dict[str, Any]
+) -> None:
+    with pytest.raises(P2pftlError, match=f"E128 .*{str(kind).removeprefix('torch.')}"):
+        run_network(nn.Linear(8, 2, dtype=kind), tmp_path / "run", **keys)
+
+
+@pytest.mark.slow
+def test_network_for_images_keeps_its_keys_and_still_takes_images_from_0_to_1(
+    tmp_path: Path,
+) -> None:
+    network = nn.Sequential(nn.AdaptiveAvgPool2d(4), nn.Flatten(), nn.Linear(16, 2))
+    data = {"use": "synthetic_ct", "task": "opacity", "patients": 30, "slices": 1}
+    topology = {"use": "ring", "twins": 2}
+    run = p2pftl.run(model=network, data=data, topology=topology, rounds=1, out=tmp_path / "run")
+    twin = run.twin("ct-01")
+    network.load_state_dict(twin.model().state_dict(), strict=True)
+    size = twin.card["input"]["size"]
+    images = torch.rand(3, 1, size, size)
+    normalised = (images - 0.5) / 0.35
+    assert torch.allclose(twin.model()(images), network(normalised), atol=1e-5)
