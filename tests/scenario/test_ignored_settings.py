@@ -40,7 +40,7 @@ CHANGES = {
     "cloud": "fedadam",
     "secure_aggregation": "{k: 3}",
     "incidents": "[{kind: outage, twin: ct-01, at: 0, until: 9}]",
-    "attacks": "[{use: sign_flip, twins: [ct-01]}]",
+    "attacks": "[{use: sign_flip, twins: [ct-01, ct-02]}]",
     "cloud.every": "2",
     "cloud.wait": "0.01",
     "cloud.deadline": "0.01",

@@ -158,8 +158,8 @@ def test_regmean_tree_and_server_aggregation_give_same_encoder(
     cloud, tree = (read_encoders(file, method) for method in METHODS)
     assert (cloud == cloud[0]).all()
     np.testing.assert_allclose(tree, cloud, atol=1e-5)
-    local = read_encoders(file, "cloud=null")
-    for mean in (local.mean(0), read_encoders(file, "knowledge=null")[0]):
+    local = read_encoders(file, "method=local")
+    for mean in (local.mean(0), read_encoders(file, "method=fedavg")[0]):
         assert np.abs(mean - cloud[0]).max() > 1e-3
 
 
@@ -246,7 +246,7 @@ def test_malformed_regmean_statistics_do_not_corrupt_merged_encoder(
     monkeypatch.setattr(RegMeanLearner, "append_gram_matrices", forge)
     file = make()
     found = read_encoders(file, method)
-    without = "data.left_out=two" if np.isnan(factor) else "knowledge=null"
+    without = "data.left_out=two" if np.isnan(factor) else "method=fedavg"
     np.testing.assert_allclose(found[:2], read_encoders(file, without)[:2], atol=1e-5)
     if not np.isnan(factor):
         arguments = ["run", str(file), "--executor", "local", "--out", str(file.parent / "out")]
