@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,15 +12,17 @@ from torch import Tensor
 from xxhash import xxh3_128
 
 MAX_CLASSES = 1000
+MAX_DEPTH = 6  # of containers and objects, which may refer to each other
 MIN_COPY_VALUES = 256  # smaller inputs can be equal by chance, unless they hold fractions
 
 
 class ItemFacts(NamedTuple):
-    """Facts about one item. All but `digest` are empty unless the item is an input with a target.
+    """Facts about one item. Only the hashes are known unless the item is an input with a target.
 
     Attributes:
         digest: hash of the whole item
-        copy_key: hash of the input, or empty if other inputs may equal it by chance
+        copy_key: hash of the input, or else of all the item's arrays. Empty
+            if other inputs may equal it by chance
         label: the target if it is a class index, else None
         patient: the third value of the item, or its entry "patient"
         shape: shape of the input
@@ -56,17 +58,42 @@ def inspect_item(item: object, batch: object) -> ItemFacts:
     """Return the facts about an item, given the batch that holds only this item."""
     pair = split_batch(batch)
     if pair is None or not pair[0].numel():
-        return ItemFacts(hash_content(batch))
+        return ItemFacts(hash_content(batch), _make_copy_key([*_find_arrays(batch)]))
     inputs, targets = pair
-    is_distinctive = inputs.numel() >= MIN_COPY_VALUES or inputs.frac().count_nonzero() >= 3
     return ItemFacts(
         hash_content(batch),
-        hash_content(inputs) if is_distinctive else b"",
+        _make_copy_key([inputs]),
         _find_label(item, targets),
         _find_patient(item),
         tuple(inputs.shape[1:]),
         *map(float, inputs.aminmax()),
     )
+
+
+def _find_arrays(value: object, depth: int = 0) -> Iterator[Tensor]:
+    """Yield the arrays in a nested value, but no single numbers, which may be IDs or labels."""
+    if isinstance(value, Tensor):
+        if value.numel() > 1:
+            yield value.as_subclass(Tensor).detach().to_dense()
+    elif hasattr(value, "__array_interface__"):  # also a PIL image
+        array = np.asarray(value)
+        if array.dtype.kind in "biuf":
+            yield from _find_arrays(torch.from_numpy(array.astype(np.float64)))
+    elif depth < MAX_DEPTH:
+        parts = (
+            value if isinstance(value, Mapping | tuple | list) else getattr(value, "__dict__", ())
+        )
+        if isinstance(parts, Mapping):
+            parts = [parts[key] for key in sorted(parts, key=str)]
+        for part in parts:
+            yield from _find_arrays(part, depth + 1)
+
+
+def _make_copy_key(arrays: Sequence[Tensor]) -> bytes:
+    """Return a hash of the arrays, or b"" if those of another item may equal them by chance."""
+    is_large = sum(array.numel() for array in arrays) >= MIN_COPY_VALUES
+    fractions = (array.frac().count_nonzero() for array in arrays if array.is_floating_point())
+    return hash_content([*arrays]) if is_large or sum(fractions) >= 3 else b""
 
 
 def _find_label(item: object, targets: Tensor) -> int | None:
