@@ -19,6 +19,7 @@ from p2pftl.core.utils.terminal_text import format_wall_time
 Item = TypeVar("Item")
 
 MIN_ACTIVITY_SECONDS = 1.0  # shorter activities would flicker
+STALL_SECONDS = 60.0  # of a user's function without a new batch
 ROUNDS_TITLE = "rounds"  # the activity for which the live view has a bar of its own
 
 
@@ -30,6 +31,7 @@ class Progress:
         total: number of items, or 0 if the work cannot be counted
         seconds: wall time since the activity began
         seconds_left: estimated wall time until it ends, or None if there is no estimate
+        stalled_seconds: wall time since a watched activity last advanced, or 0 if that is recent
     """
 
     title: str
@@ -37,6 +39,7 @@ class Progress:
     total: int = 0
     seconds: float = 0.0
     seconds_left: float | None = None
+    stalled_seconds: float = 0.0
 
 
 ProgressSource = Callable[[], Iterable[Progress]]
@@ -47,9 +50,16 @@ _title_prefix = ContextVar("title_prefix", default="")
 
 
 class Activity:
-    """A progress counter for a long-running task, such as the training steps of one round."""
+    """A progress counter for a long-running task, such as the training steps of one round.
 
-    def __init__(self, title: str, now: Callable[[], float] = time.monotonic) -> None:
+    Args:
+        is_watched: whether this is a user's function, which is reported if it takes no batches
+    """
+
+    def __init__(
+        self, title: str, now: Callable[[], float] = time.monotonic, *, is_watched: bool = False
+    ) -> None:
+        self._is_watched = is_watched
         self._title = title
         self._now = now
         self._started_at = self._counting_since = self._updated_at = now()
@@ -83,16 +93,19 @@ class Activity:
             seconds_per_item = (self._updated_at - self._counting_since) / count
             ends_at = self._updated_at + seconds_per_item * (self._total - self._done)
             seconds_left = ends_at - now if ends_at > now else None
-        return Progress(self._title, self._done, self._total, now - self._started_at, seconds_left)
+        idle = now - self._updated_at
+        stalled = idle if self._is_watched and idle >= STALL_SECONDS else 0.0
+        seconds = now - self._started_at
+        return Progress(self._title, self._done, self._total, seconds, seconds_left, stalled)
 
 
 @contextmanager
-def track_activity(title: str) -> Iterator[Activity]:
+def track_activity(title: str, *, is_watched: bool = False) -> Iterator[Activity]:
     """Show a task in the progress display while a `with` block or decorated function runs.
 
-    `title` names the task, as in "writing the report".
+    `title` names the task, as in "writing the report". See `Activity` for `is_watched`.
     """
-    activity = Activity(_title_prefix.get() + title)
+    activity = Activity(_title_prefix.get() + title, is_watched=is_watched)
     _activities.append(activity)
     try:
         yield activity
@@ -152,6 +165,9 @@ def select_activities_to_show(activities: Sequence[Progress]) -> list[Progress]:
 
 def format_progress(progress: Progress) -> str:
     """Format a task's progress as text, such as "extracting features 128/900, 1:20 left"."""
+    if progress.stalled_seconds:
+        seconds = format_wall_time(progress.stalled_seconds)
+        return f"{progress.title} has taken no batch from its loader for {seconds}"
     count = f" {progress.done}/{progress.total}" if progress.total else ""
     if progress.seconds_left is None:
         return f"{progress.title}{count}, {format_wall_time(progress.seconds)} so far"

@@ -74,12 +74,14 @@ class ActorWatchdog:
             self._check_until_stopped()
 
     def _collect_progress(self) -> list[Progress]:
-        """Return the activities of the actor that has been busy for longest."""
+        """Return the activities of the actor that has been busy for longest, and stalled ones."""
         answers = [probe.answer for probe in self._probes.values()]
         with contextlib.suppress(Exception):  # an actor has exited, or Ray is stopping
             ready, _ = ray.wait(answers, num_returns=len(answers), timeout=PROGRESS_TIMEOUT)
             busy = [activities for activities in ray.get(ready) if activities]
-            return max(busy, key=lambda activities: activities[0].seconds, default=[])
+            longest = max(busy, key=lambda activities: activities[0].seconds, default=[])
+            others = (one for activities in busy if activities is not longest for one in activities)
+            return [*longest, *(one for one in others if one.stalled_seconds)]
         return []
 
     def _check_until_stopped(self) -> None:

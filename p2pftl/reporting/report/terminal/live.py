@@ -287,7 +287,10 @@ def choose_display(quiet: bool = False, console: Console | None = None) -> RunDi
 
 def _render_activity(width: int) -> Text:
     """Render the progress of long work such as feature extraction, or else an empty line."""
-    counted = [one for one in list_progress() if one.total and one.title != ROUNDS_TITLE]
+    activities = list_progress()
+    if stalled := [format_progress(one) for one in activities if one.stalled_seconds]:
+        return Text(f" {'; '.join(stalled)}", "yellow", no_wrap=True, overflow="ellipsis")
+    counted = [one for one in activities if one.total and one.title != ROUNDS_TITLE]
     if not (shown := select_activities_to_show(counted)):
         return Text("")
     progress = shown[-1]
