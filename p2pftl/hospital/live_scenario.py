@@ -237,6 +237,9 @@ def _find_unsupported_settings(scenario: Scenario) -> Iterator[tuple[str, str, s
     if scenario.pooled:
         problem = "pooled training needs one process to read all sites' images"
         yield "pooled", problem, "choose another method"
+    if not scenario.data.validation:
+        problem = "a site checks its model on validation data before the model answers"
+        yield "data.validation", problem, "hold out some patients"
     if scenario.stop:
         problem = "early stopping needs all sites' scores, which no process sees in live mode"
         yield "stop", problem, "set stop: null"

@@ -338,7 +338,8 @@ def _choose_head_presets(document: Document) -> dict[str, Any]:
     is_private = values.get("privacy") is not None
     if not is_private:
         training["loss"] = "balanced"  # equal class priors, like the closed-form head
-    if is_private or values.get("fine_tune") or values.get("stop", _MISSING) is None:
+    cannot_stop = is_private or get_value(values, ("data", "validation")) == 0
+    if cannot_stop or values.get("fine_tune") or values.get("stop", _MISSING) is None:
         return {"training": training, "rounds": _HEAD_FIXED_ROUNDS}
     schedule = {"rounds": _HEAD_MAX_ROUNDS, "evaluate": {"every": 5}, "stop": _HEAD_STOP}
     return {"training": training, **schedule}

@@ -38,7 +38,8 @@ class DataSection:
         source: where the studies come from
         split: how patients are distributed to the twins
         test: fraction of each site's patients that is held out for testing
-        validation: fraction of each twin's patients that is held out for validation
+        validation: fraction of each twin's patients that is held out for validation. With 0,
+            they all train, and no twin keeps a best model
         folds: number of folds for cross-validation by patient, "sites" for leave-one-site-out, or 0
             for no cross-validation. Folds replace `test` and any predefined test split. See
             `compare --folds`
@@ -63,7 +64,7 @@ class DataSection:
         default_factory=DefaultPolicy("split", "iid")
     )
     test: Fraction = 0.2
-    validation: Fraction = 0.2
+    validation: Annotated[float, Ge(0), Lt(0.9)] = 0.2
     left_out_sites: tuple[str, ...] = ()
     labelled_patients: dict[str, Annotated[int, Ge(2)]] = field(default_factory=dict)
     permuted_labels: tuple[str, ...] = ()
@@ -165,6 +166,10 @@ class EvaluateSection(Component):
         if scenario.uses_dp_sgd and (self.sensitivity or self.threshold == "youden"):
             key = "evaluate.sensitivity" if self.sensitivity else "evaluate.threshold"
             problem = "the threshold would depend on validation patients, whom no noise protects"
+            yield Conflict(key, problem, "give a number as evaluate.threshold")
+        if not scenario.data.validation and (self.sensitivity or self.threshold == "youden"):
+            key = "evaluate.sensitivity" if self.sensitivity else "evaluate.threshold"
+            problem = "the threshold is chosen on validation data, but data.validation is 0"
             yield Conflict(key, problem, "give a number as evaluate.threshold")
 
 

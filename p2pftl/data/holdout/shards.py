@@ -292,8 +292,17 @@ def choose_validation_patients(
     seed: int,
     twin: str,
 ) -> list[str]:
-    """Return a twin's validation patients, drawn at random unless the source defines them."""
-    if fixed := [key for key, samples in patients.items() if samples[0].split == "val"]:
+    """Return a twin's validation patients, drawn at random unless the source defines them.
+
+    Raises:
+        DataError: E128 if the source defines some, but `fraction` is 0
+    """
+    fixed = [key for key, samples in patients.items() if samples[0].split == "val"]
+    if fixed and not fraction:
+        problem = "validation is switched off, but the data have a validation set of their own"
+        fix = "leave out either data.validation or that set"
+        raise DataError(codes.CONFLICTING_SETTINGS, problem, where="data.validation", fix=fix)
+    if fixed:
         return fixed
     shuffled = shuffle_within_sites(patients, dict.fromkeys(patients, twin), seed, "validation")
     return draw_validation_patients(shuffled.get(twin, {}), fraction, test_classes, shortfall)

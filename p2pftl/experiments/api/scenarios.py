@@ -35,7 +35,7 @@ DEFAULT_SCENARIO = {"name": "python", "rounds": 10, "topology": {"use": "complet
 DEFAULT_TRAINING = {"training.optimizer": "adam", "training.lr": 0.001}  # of p2pftl's own loop
 KEYWORD_PLACE = "keyword argument"
 _WITH_FILES = {
-    "validation": "for files, use a column split; for a fraction, set data.validation",
+    "validation": "for files, use a column split, or give a fraction",
     "test": "for files, use a column split; for a fraction, set data.test",
     "public": "for files, name their folder in knowledge.public",
 }
@@ -67,6 +67,8 @@ def resolve_scenario_arguments(
         problem = f"unknown executor {executor}"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="allowed: local, ray")
     settings = _name_own_functions(settings)
+    if isinstance(settings.get("validation"), int | float):
+        settings["data.validation"] = settings.pop("validation")
     datasets = {key: settings.pop(key, None) for key in ("data", "validation", "test", "public")}
     _check_datasets(datasets, has_scenario=scenario is not None)
     objects: list[GivenObject] = []

@@ -230,6 +230,10 @@ def _choose_tunings(
     options: ComparisonOptions, rows: Sequence[Variant], stated: TuningSection | None
 ) -> dict[str, TuningSection]:
     """Return the search of each tuned variant. A stated `tune`, even null, holds for all."""
+    if stated and not all(row.scenario.data.validation for row in rows):
+        problem = "hyperparameters are chosen on validation data, but data.validation is 0"
+        fix = "hold out validation data, or leave `tune` out"
+        raise UsageError(codes.CONFLICTING_SETTINGS, problem, where="tune", fix=fix)
     has_tune = ScenarioLayers(options.file, options.settings).is_stated("tune")
     searches = {row.name: stated if has_tune else choose_head_tuning(row.scenario) for row in rows}
     return {name: search for name, search in searches.items() if search}

@@ -23,9 +23,10 @@ def choose_head_tuning(scenario: Scenario) -> TuningSection | None:
     """Return the search for the learning rate of a head that replaces the closed-form head.
 
     Returns:
-        None if the scenario has no such head, or if the user has stated its learning rate.
+        None if the scenario has no such head or no validation data, or if
+        the user has stated its learning rate.
     """
-    if "training.lr" not in scenario.head_presets:
+    if "training.lr" not in scenario.head_presets or not scenario.data.validation:
         return None
     rates = SGD_RATES if scenario.training.optimizer == "sgd" else ADAPTIVE_RATES
     # Unlike AUROC, the loss is also defined at a site whose validation set has one class.
