@@ -17,15 +17,31 @@ def samples_seen(training_config: TrainingConfig, plan: TrainingPlan, n: int) ->
 
     Simulated compute time is proportional to this number.
     """
+    per_epoch = _count_used_images(n, training_config)
     if plan.phase.epochs is not None:
-        return n * plan.phase.epochs
+        return per_epoch * plan.phase.epochs
     if training_config.steps is None:
-        return n * training_config.epochs
-    sizes: list[int] = [
-        rows.stop - rows.start for rows in split_into_batches(n, training_config.batch)
-    ]
+        return per_epoch * training_config.epochs
+    sizes: list[int] = [rows.stop - rows.start for rows in _split_epoch(n, training_config)]
     passes, rest = divmod(training_config.steps, len(sizes))
-    return passes * n + sum(sizes[:rest])
+    return passes * per_epoch + sum(sizes[:rest])
+
+
+def _count_used_images(n: int, training_config: TrainingConfig) -> int:
+    drops_last = training_config.loader is not None and training_config.loader.drop_last
+    return n - n % training_config.batch if drops_last else n
+
+
+def _split_epoch(n: int, training_config: TrainingConfig) -> list[slice]:
+    if training_config.loader is None or not n:
+        return split_into_batches(n, training_config.batch)
+    return split_as_loader(n, training_config.batch, drop_last=training_config.loader.drop_last)
+
+
+def split_as_loader(n: int, batch: int, *, drop_last: bool) -> list[slice]:
+    """Split n items into the batches of a `torch.utils.data.DataLoader`."""
+    stop = n - n % batch if drop_last else n
+    return [slice(start, min(start + batch, stop)) for start in range(0, stop, batch)]
 
 
 def count_batches(n: int, training_config: TrainingConfig, phase: Phase) -> int:
@@ -49,7 +65,7 @@ def iterate_batches(
     The number of batches comes from the first of these that is set: `phase.epochs`,
     `training_config.steps`, `training_config.epochs`.
     """
-    batches = split_into_batches(n, training_config.batch)
+    batches = _split_epoch(n, training_config)
     if phase.epochs is None and training_config.steps is not None:
         endless = ((epoch, rows) for epoch in itertools.count() for rows in batches)
         yield from itertools.islice(endless, training_config.steps)

@@ -20,6 +20,7 @@ from p2pftl.core.plugins.registry import FunctionOrName
 from p2pftl.core.plugins.requirements import Component, Conflict, Requires
 from p2pftl.core.utils.cache_folder import get_cache_folder
 from p2pftl.data.columns import Covariate
+from p2pftl.data.datasets.arguments import LoaderSettings
 from p2pftl.learning.transfer import Transfer
 
 TORCHVISION_BACKBONES = ("squeezenet1_1", "mobilenet_v3_small", "resnet18")
@@ -394,7 +395,7 @@ class TrainingConfig(Component):
             default otherwise
         weight_decay: weight decay of all trained parameters, decoupled for adamw. null means
             PyTorch's default, which is 0.01 for adamw and 0 for sgd and adam
-        batch: images per step
+        batch: images per step. The default is that of your own `DataLoader`, if you give one
         epochs: passes over the twin's training images
         steps: number of batches per round. If set, it replaces `epochs`
         reset_optimizer: whether to reset the optimizer's state, such as momentum, in each round
@@ -431,6 +432,8 @@ class TrainingConfig(Component):
         proximal: the weight mu of the FedProx term, which keeps the trained parameters near their
             values at the start of the round. 0 turns the term off
         rounds: number of rounds of the run; not a key of the file
+        has_default_batch: whether a `DataLoader` may replace `batch`; not a key of the file
+        loader: the settings of the user's training `DataLoader`, if any; not a key of the file
     """
 
     function: Annotated[UserFunction | None, FunctionOrName()] = field(default=None, kw_only=True)
@@ -459,6 +462,8 @@ class TrainingConfig(Component):
     drift_correction: Annotated[float, Interval(ge=0, le=1)] = 0.0
     proximal: Annotated[float, Interval(ge=0, le=1000)] = 0.0
     rounds: int = field(default=0, metadata={"key": False})
+    has_default_batch: bool = field(default=False, metadata={"key": False})
+    loader: LoaderSettings | None = field(default=None, metadata={"key": False})
 
     def __post_init__(self) -> None:
         """Convert the optimizer's name to lower case."""
@@ -477,6 +482,11 @@ class TrainingConfig(Component):
         return dict.fromkeys(_LOOP_SETTINGS, _NEEDS_LOOP) if self.function else {}
 
     @property
+    def shuffles(self) -> bool:
+        """Whether each epoch has a new order. Only the user's own loader can turn that off."""
+        return self.loader is None or self.loader.shuffle
+
+    @property
     def optimizer_arguments(self) -> dict[str, Any]:
         """Keyword arguments for the torch.optim class, except the learning rate."""
         keys = {"momentum": self.momentum, "weight_decay": self.weight_decay}
@@ -486,6 +496,11 @@ class TrainingConfig(Component):
             **{key: value for key, value in keys.items() if value is not None},
             **self.optimizer_args,
         }
+
+    def with_loader(self, loader: LoaderSettings) -> TrainingConfig:
+        """Return a copy that forms batches as the user's loader does. A stated `batch` wins."""
+        batch = loader.batch_size if self.has_default_batch else self.batch
+        return replace(self, batch=batch, loader=loader)
 
     def at_round(self, round: int) -> TrainingConfig:
         """Return a copy whose `lr` is the scheduled learning rate of `round` (from 0).

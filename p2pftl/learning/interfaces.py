@@ -116,6 +116,7 @@ class LocalTrainingResult:
         samples: samples seen, repeats counted
         optimizer_state: optimizer state for the next round, or None
         algorithm_state: state of the twin's algorithms after this training, or None
+        metrics: the further numbers that a user's loop has returned, by name
     """
 
     vector: Vector
@@ -125,6 +126,7 @@ class LocalTrainingResult:
     trained_fraction: float
     optimizer_state: OptimizerState | None = None
     algorithm_state: AlgorithmState | None = None
+    metrics: Mapping[str, float] = field(default_factory=dict)
 
 
 class Task(Protocol):

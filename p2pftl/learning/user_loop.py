@@ -12,7 +12,7 @@ from __future__ import annotations
 import copy
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -26,18 +26,21 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import Vector
 from p2pftl.core.plugins.user_errors import explain_user_errors
-from p2pftl.core.utils.progress import track_items
+from p2pftl.core.utils.progress import Activity, track_activity
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.cohort import Cohort
+from p2pftl.data.datasets.arguments import LoaderSettings
 from p2pftl.data.datasets.cohort import DatasetCohort
 from p2pftl.data.datasets.generators import GLOBAL_GENERATORS, use_seed
-from p2pftl.learning.batching import iterate_batches, samples_seen
+from p2pftl.learning.batching import iterate_batches, samples_seen, split_as_loader
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import OptimizerState, TrainingDiverged
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.training_loop import TrainingKey, TrainingResult, use_isolated_random_state
 from p2pftl.learning.training_round import FUNCTION_KEY, TrainingRound
 from p2pftl.learning.transfer import TrainingPlan
+
+MAX_NAME_LENGTH = 64
 
 
 def train_with_function(
@@ -64,23 +67,29 @@ def train_with_function(
     seed, twin, number = key
     trained = plan.phase.trained
     batches = [rows for _, rows in iterate_batches(len(cohort), training_config, plan.phase)]
-    dataset, collate_fn = _get_dataset(model, cohort)
-    sampler = _ShuffledBatches(len(cohort), batches, training_config.batch)
-    loader = _RoundLoader(dataset, batch_sampler=sampler, collate_fn=collate_fn)
-    with _isolate(model, cohort, derive_seed(seed, "train", twin, number), FUNCTION_KEY):
+    dataset, collate_fn = _get_training_dataset(model, cohort)
+    with _isolate(
+        model, cohort, derive_seed(seed, "train", twin, number), FUNCTION_KEY
+    ) as activity:
+        sampler = _Batches(
+            len(cohort), batches, training_config.batch, training_config.shuffles, activity
+        )
+        loader = _RoundLoader(dataset, batch_sampler=sampler, collate_fn=collate_fn)
         network = _copy_network(model, start, trained)
         round = TrainingRound(key, training_config.lr, network, state or {})
-        loss = _read_loss(training_config.function.import_function()(network, loader, round))
+        numbers = _read_numbers(training_config.function.import_function()(network, loader, round))
         state = round.finish()
         _check_constants(model, network)
         tensors = dict(network.named_parameters()) | dict(network.named_buffers())
         changed = {name: tensors[name].detach().float().cpu().numpy() for name in trained}
         vector = model.layout.flatten(model.layout.unflatten(start) | changed)
+    loss = numbers.pop("loss", None)
     if not (math.isfinite(loss or 0.0) and np.isfinite(vector).all()):
         problem = f"{twin}, round {number}: training diverged (loss or weights are not finite)"
         raise TrainingDiverged(codes.TRAINING_DIVERGED, problem, fix="lower the learning rate")
     samples = samples_seen(training_config, plan, len(cohort))
-    return TrainingResult(vector, loss, samples, len(batches), trained, state)
+    metrics = {name: value for name, value in numbers.items() if math.isfinite(value)}
+    return TrainingResult(vector, loss, samples, len(batches), trained, state, metrics)
 
 
 def evaluate_with_function(
@@ -89,30 +98,39 @@ def evaluate_with_function(
     vector: Vector,
     cohort: Cohort,
     batch: int,
-) -> object:
-    """Return the result of `function(network, loader)` for the parameters `vector`.
+) -> Iterator[tuple[object, int]]:
+    """Yield the result of `function(network, loader)` for each site's data set, with its size.
 
-    The network is in evaluation mode, gradients are off, and the loader keeps the items' order.
+    The network has the parameters `vector`, and is in evaluation mode. Gradients are off, and the
+    loader keeps the items' order.
+
+    Args:
+        batch: the batch size for items that were not given in a `DataLoader`
 
     Raises:
         ScenarioError: E140 if the function fails
     """
-    with _isolate(model, cohort, 0, "task.evaluate"), torch.no_grad():
-        network = _copy_network(model, vector, ())
-        dataset, collate_fn = _get_dataset(model, cohort)
-        return function(network, DataLoader(dataset, batch, collate_fn=collate_fn))
+    for dataset, collate_fn, settings in _list_evaluation_sets(model, cohort, batch):
+        size = settings.batch_size
+        batches = split_as_loader(len(dataset), size, drop_last=settings.drop_last)
+        with _isolate(model, cohort, 0, "task.evaluate") as activity, torch.no_grad():
+            sampler = _Batches(len(dataset), batches, size, False, activity)
+            loader = _RoundLoader(dataset, batch_sampler=sampler, collate_fn=collate_fn)
+            result = function(_copy_network(model, vector, ()), loader)
+        yield result, batches[-1].stop
 
 
 @contextmanager
-def _isolate(model: FlatModule, cohort: Cohort, seed: int, where: str) -> Iterator[None]:
-    """Seed all generators for a call of the user's function, and explain its exceptions."""
+def _isolate(model: FlatModule, cohort: Cohort, seed: int, where: str) -> Iterator[Activity]:
+    """Seed all generators for a call of the user's function, watch it, and explain its errors."""
     generators = cohort.generators if isinstance(cohort, DatasetCohort) else GLOBAL_GENERATORS
     with (
         explain_user_errors(where),
         use_isolated_random_state(model.device, seed),
         use_seed(seed, generators),
+        track_activity(where, is_watched=True) as activity,
     ):
-        yield
+        yield activity
 
 
 def _copy_network(model: FlatModule, vector: Vector, trained: Sequence[str]) -> nn.Module:
@@ -147,38 +165,57 @@ def _check_constants(model: FlatModule, network: nn.Module) -> None:
             raise ScenarioError(codes.USER_CODE_FAILED, problem, where=FUNCTION_KEY, fix=fix)
 
 
-def _read_loss(result: Any) -> float | None:
-    if result is None:
-        return None
-    if isinstance(result, float | int | np.floating | Tensor):
-        return float(torch.as_tensor(result, dtype=torch.float64).detach())
-    problem = f"the function returns a {type(result).__name__}"
-    fix = "change the given network in place, and return the mean loss or nothing"
-    raise ScenarioError(codes.USER_CODE_FAILED, problem, where=FUNCTION_KEY, fix=fix)
+def _read_numbers(result: Any) -> dict[str, float]:
+    """Return the named numbers that `train` has returned. A single number is the loss."""
+    numbers = {}
+    for name, value in (result if isinstance(result, Mapping) else {"loss": result}).items():
+        is_number = isinstance(value, float | int | np.number | np.ndarray | Tensor)
+        is_named = isinstance(name, str) and len(name) <= MAX_NAME_LENGTH and name.isprintable()
+        if is_named and is_number and math.prod(np.shape(value)) == 1:
+            numbers[name] = float(value.item() if hasattr(value, "item") else value)
+        elif value is not None:
+            problem = f"the function returns a {type(value).__name__} instead of a named number"
+            fix = (
+                "change the given network in place, and return nothing, the mean loss, or a"
+                " dictionary of numbers, such as {'loss': 0.4, 'epsilon': 2.1}"
+            )
+            raise ScenarioError(codes.USER_CODE_FAILED, problem, where=FUNCTION_KEY, fix=fix)
+    return numbers
 
 
 @dataclass(frozen=True)
-class _ShuffledBatches:
-    """A batch sampler for the epochs or steps of one round, which shuffles before each epoch."""
+class _Batches:
+    """A batch sampler for the epochs or steps of one round, or for one evaluation.
+
+    Attributes:
+        count: number of items
+        shuffles: whether each epoch has a new order
+        activity: counts the batches that the function has taken
+    """
 
     count: int
     batches: Sequence[slice]
     batch_size: int
+    shuffles: bool
+    activity: Activity
 
     def __len__(self) -> int:
         return len(self.batches)
 
     def __iter__(self) -> Iterator[list[int]]:
-        for rows in track_items("training steps", self.batches):
-            if rows.start == 0:
+        order = list(range(self.count))
+        for done, rows in enumerate(self.batches):
+            self.activity.update(done, len(self.batches))
+            if rows.start == 0 and self.shuffles:
                 order = torch.randperm(self.count).tolist()
             yield order[rows]
+        self.activity.update(len(self.batches), len(self.batches))
 
 
 class _RoundLoader(DataLoader[Any]):
     """A loader with a batch sampler that still tells its `batch_size`, as training code expects."""
 
-    batch_sampler: _ShuffledBatches
+    batch_sampler: _Batches
 
     @property
     def batch_size(self) -> int:
@@ -206,8 +243,24 @@ class _ReadImages(Dataset[tuple[Tensor, Tensor]]):
         return inputs[0].cpu(), target.float() if target.is_floating_point() else target
 
 
-def _get_dataset(model: FlatModule, cohort: Cohort) -> tuple[Dataset[Any], Any]:
+def _get_training_dataset(model: FlatModule, cohort: Cohort) -> tuple[Dataset[Any], Any]:
     """Return the items of a cohort as a dataset, and the function that collates them."""
-    if isinstance(cohort, DatasetCohort):
-        return cohort.dataset, cohort.collate_fn
-    return _ReadImages(cohort, model), default_collate
+    if not isinstance(cohort, DatasetCohort):
+        return _ReadImages(cohort, model), default_collate
+    parts = [dataset for _, dataset in cohort.split_by_source()]
+    return parts[0] if len(parts) == 1 else cohort.dataset, cohort.collate_fn
+
+
+def _list_evaluation_sets(
+    model: FlatModule, cohort: Cohort, batch: int
+) -> Iterator[tuple[Any, Any, LoaderSettings]]:
+    """Yield each site's items as a dataset, with its `collate_fn` and its batches."""
+    if not isinstance(cohort, DatasetCohort):
+        yield _ReadImages(cohort, model), default_collate, LoaderSettings(batch)
+        return
+    for source, dataset in cohort.split_by_source():
+        settings = source.loader or LoaderSettings(batch)
+        if source.argument == "data" or len(dataset) < len(source.dataset):
+            # `drop_last` was meant for other items than those that p2pftl has held out.
+            settings = LoaderSettings(batch if source.argument == "data" else settings.batch_size)
+        yield dataset, source.collate_fn, settings

@@ -40,6 +40,7 @@ from p2pftl.policies.attacks.script import check_backdoor_target
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import check_devices
 from p2pftl.scenario.load import list_setting_findings
+from p2pftl.scenario.loaders import adopt_loaders
 from p2pftl.scenario.pretraining import measure_backbone_bytes, pin_pretrained_model
 from p2pftl.scenario.process_packing import (
     ProcessAssignment,
@@ -590,11 +591,12 @@ def build_federation(scenario: Scenario) -> Federation:
             problem = f"the data have no table with values in a column {name}"
             fix = "add the column to the table that data.manifest names"
             raise DataError(codes.INVALID_MANIFEST, problem, where="evaluate.subgroups", fix=fix)
+    scenario = adopt_loaders(scenario, shards)
     if scenario.stop and not any(shard.validation for shard in shards.values()):
         raise DataError(
             codes.TOO_FEW_PATIENTS,
             "no twin has validation images, which `stop` needs to decide on early stopping",
-            fix="give twins at least two patients, or leave `stop` out",
+            fix="raise data.validation, give the twins more patients, or leave `stop` out",
         )
     if scenario.pooled:
         topology = build_static_topology("pooled", (POOLED_TWIN,), ())

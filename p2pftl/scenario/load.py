@@ -29,6 +29,7 @@ from p2pftl.data.kernel_table import Kernel
 from p2pftl.scanner.simulator.section import DeviceSection
 from p2pftl.scenario.checks import check_kernel_names, find_conflicts
 from p2pftl.scenario.ignored_settings import list_ignored_settings
+from p2pftl.scenario.loaders import mark_default_batch
 from p2pftl.scenario.methods import (
     CLOSED_FORM_METHODS,
     fill_presets,
@@ -451,6 +452,7 @@ def _create_scenario(document: Document, folder: Path) -> tuple[Scenario, Confli
     data = document.value["data"]
     scenario = adapt_data_settings_to_model(scenario, data if isinstance(data, dict) else {})
     scenario = choose_default_embeddings(scenario, document.value)
+    scenario = mark_default_batch(scenario, document.value)
     conflict = find_method_conflict(scenario)
     return scenario, conflict or next(find_conflicts(scenario, document.value), None)
 

@@ -21,6 +21,7 @@ from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import Pooling
 from p2pftl.data.columns import Columns
+from p2pftl.data.datasets.arguments import LoaderSettings
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.algorithms.interfaces import LocalAlgorithm
@@ -201,6 +202,7 @@ class Scenario:
         head_presets: the values that `fill_presets` chose for training a head, by dotted key; not
             a key of the file
         load_notes: what another method or `--live` left out; not a key of the file
+        loaders: the settings of each twin's `DataLoader`, if they differ; not a key of the file
         runs_at_live_site: whether the scenario runs at a live site, without a common test set
         seed_chosen: whether the seed was chosen because the file gives none; not a key of the file
         files: Python files with classes that the scenario or a variant uses; not a key of the file
@@ -288,6 +290,9 @@ class Scenario:
         default_factory=dict, compare=False, metadata={"key": False}
     )
     load_notes: tuple[str, ...] = field(default=(), compare=False, metadata={"key": False})
+    loaders: Mapping[str, LoaderSettings] = field(
+        default_factory=dict, compare=False, metadata={"key": False}
+    )
     runs_at_live_site: bool = field(default=False, repr=False, metadata={"key": False})
     seed_chosen: bool = field(default=False, compare=False, metadata={"key": False})
     files: frozenset[PolicyFile] = field(
@@ -347,6 +352,9 @@ class Scenario:
 
         The result may lack `twins`, so it cannot describe another twin or a scanner.
         """
+        if loader := self.loaders.get(name):
+            training = self.training.with_loader(loader)
+            return replace(self, training=training, loaders={}).for_twin(name)
         twin = self.twins.get(name)
         if self.pooled or twin is None or not (twin.model or twin.training):
             return self

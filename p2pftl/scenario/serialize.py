@@ -39,6 +39,8 @@ def dump_settings(scenario: Scenario) -> dict[str, Any]:
     plain = _dump_fields(scenario)
     if plain["training"].get("steps") is not None:
         del plain["training"]["epochs"]  # a file must not contain both
+    if scenario.training.has_default_batch:
+        del plain["training"]["batch"]  # a stated one would replace that of a DataLoader
     # Sites with an earlier release do not know these keys, so they are written only if set.
     for twin in plain["twins"].values():
         for key in COMPUTE_KEYS:

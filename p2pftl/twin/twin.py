@@ -472,6 +472,7 @@ class Twin:
                 samples=result.samples,
                 steps=result.steps,
                 trained=result.trained_fraction,
+                metrics=result.metrics,
             )
         )
 

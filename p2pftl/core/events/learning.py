@@ -49,6 +49,7 @@ class TrainingFinished(Event):
         loss: mean loss, or None if a user's training function returns none
         samples: samples seen, repeats counted
         trained: fraction of the parameters that was trained
+        metrics: the further numbers that a user's training function has returned, by name
     """
 
     round: int
@@ -56,6 +57,13 @@ class TrainingFinished(Event):
     samples: int
     steps: int
     trained: float
+    metrics: Mapping[str, float] = field(default_factory=dict, metadata={"digest": False})
+
+    @property
+    def numbers(self) -> dict[str, float]:
+        """The loss, if there is one, and the further numbers, by name."""
+        loss = {} if self.loss is None else {"loss": self.loss}
+        return {**loss, **self.metrics}
 
 
 @dataclass(frozen=True, kw_only=True)

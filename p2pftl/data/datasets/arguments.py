@@ -1,4 +1,4 @@
-"""A dataset together with the facts that its items do not state."""
+"""A dataset together with the facts that its items do not state, and a loader's settings."""
 
 from __future__ import annotations
 
@@ -27,3 +27,12 @@ class Data:
     labels: Any = None
     patients: Any = None
     collate_fn: Callable[[list[Any]], Any] | None = None
+
+
+@dataclass(frozen=True)
+class LoaderSettings:
+    """How a user's `DataLoader` forms its batches. The attributes are its arguments."""
+
+    batch_size: int
+    drop_last: bool = False
+    shuffle: bool = False

@@ -12,6 +12,7 @@ from torch.utils.data import default_collate
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, Sample
+from p2pftl.data.datasets.arguments import LoaderSettings
 from p2pftl.data.datasets.items import MAX_CLASSES, hash_content
 from p2pftl.data.datasets.site_dataset import SiteDataset, find_class_names
 from p2pftl.data.findings import DataWarning
@@ -29,10 +30,12 @@ class DatasetSample(Sample):
 
     Attributes:
         is_random, signature: see `Survey`
+        loader: see `SiteDataset`
     """
 
     is_random: bool = field(default=False, kw_only=True, compare=False)
     signature: bytes = field(default=b"", kw_only=True, compare=False, repr=False)
+    loader: LoaderSettings | None = field(default=None, kw_only=True, compare=False, repr=False)
 
 
 def list_datasets(datasets: Sequence[SiteDataset], *, is_classified: bool) -> Catalogue:
@@ -66,6 +69,7 @@ def list_datasets(datasets: Sequence[SiteDataset], *, is_classified: bool) -> Ca
             site=one.site,
             is_random=one.survey.is_random,
             signature=one.survey.signature,
+            loader=one.loader,
         )
         for one, own in zip(datasets, labels, strict=True)
         for index, label in enumerate(own)
@@ -226,7 +230,7 @@ def _note_copies(
     datasets: Sequence[SiteDataset], samples: Sequence[Sample]
 ) -> Iterator[DataWarning]:
     """Yield a warning about equal items that a split may separate."""
-    keys = [item.copy_key for one in datasets for item in one.survey.items]
+    keys = [*_list_copy_keys(datasets)]
     patients = collect_values(zip(keys, (sample.patient for sample in samples), strict=True))
     if count := sum(len(patients[key]) > 1 for key in keys if key):
         problem = (
@@ -234,6 +238,19 @@ def _note_copies(
             " keep one of each"
         )
         yield DataWarning(codes.DUPLICATE_IMAGE, problem, count, len(keys), "items")
+
+
+def _list_copy_keys(datasets: Sequence[SiteDataset]) -> Iterator[bytes]:
+    """Yield a key for each item that only its copies share, or b"" if there is no such key.
+
+    Small items, such as a few tokens, can be equal by chance, but a whole dataset of them cannot.
+    """
+    contents = [tuple(sorted(item.digest for item in one.survey.items)) for one in datasets]
+    arguments = collect_values(zip(contents, (one.argument for one in datasets), strict=True))
+    for dataset, content in zip(datasets, contents, strict=True):
+        is_repeated = len(arguments[content]) > 1 and content[0] != content[-1]
+        for item in dataset.survey.items:
+            yield item.copy_key or (item.digest if is_repeated else b"")
 
 
 def _note_random_items(datasets: Sequence[SiteDataset]) -> Iterator[DataWarning]:

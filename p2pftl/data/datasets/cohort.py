@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, Self
@@ -33,6 +33,7 @@ class DatasetCohort(Cohort):
         generators: the random number generators that reading a batch may draw from
         is_random: whether reading a batch draws random numbers
         shape: shape of one input, empty if the items are not interpreted
+        sources: the user's datasets that `dataset.dataset` joins, in that order
     """
 
     dataset: Subset[Any]
@@ -40,6 +41,7 @@ class DatasetCohort(Cohort):
     generators: Generators
     is_random: bool
     shape: tuple[int, ...]
+    sources: Sequence[SiteDataset] = ()
 
     @property
     def input_shape(self) -> tuple[int, ...]:
@@ -48,6 +50,22 @@ class DatasetCohort(Cohort):
     def select(self, rows: Rows) -> Self:
         indices = [self.dataset.indices[row] for row in rows]
         return replace(super().select(rows), dataset=Subset(self.dataset.dataset, indices))
+
+    def split_by_source(self) -> Iterator[tuple[SiteDataset, Any]]:
+        """Yield each of the user's datasets, with a dataset of its items in this cohort.
+
+        The items keep their order. If all are in the cohort, the user's own object is yielded.
+        """
+        indices = np.sort(self.dataset.indices)
+        start = 0
+        for source in self.sources:
+            count = len(source.dataset)
+            first, stop = np.searchsorted(indices, [start, start + count])
+            own = indices[first:stop] - start
+            start += count
+            if len(own):
+                is_whole = len(own) == count
+                yield source, source.dataset if is_whole else Subset(source.dataset, own.tolist())
 
     def images(self, rows: Rows | slice = slice(None)) -> npt.NDArray[np.float32]:
         """Return the inputs [B, ...] of the items in `rows`, for evaluation.
@@ -111,6 +129,7 @@ def make_cohort(
         generators=generators,
         is_random=any(sample.is_random for sample in listed.values()),
         shape=shape,
+        sources=used,
     )
 
 

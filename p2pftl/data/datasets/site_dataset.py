@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
-from dataclasses import dataclass, fields
+from dataclasses import astuple, dataclass, fields
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from torch.utils.data import (
@@ -24,7 +24,7 @@ from torch.utils.data import (
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.progress import track_items
-from p2pftl.data.datasets.arguments import Data
+from p2pftl.data.datasets.arguments import Data, LoaderSettings
 from p2pftl.data.datasets.generators import (
     GLOBAL_GENERATORS,
     Generators,
@@ -69,6 +69,7 @@ class SiteDataset:
         site: name of its site, or "" if one dataset was given for all sites
         given_collate_fn: the function of its `DataLoader` or `Data`, or None if it has none
         labels, patients: see `Data`. Empty if they were not given.
+        loader: the settings of its `DataLoader`, or None if it was given without one
     """
 
     argument: str
@@ -77,6 +78,7 @@ class SiteDataset:
     given_collate_fn: Callable[[list[Any]], Any] | None
     labels: Sequence[int]
     patients: Sequence[str]
+    loader: LoaderSettings | None = None
 
     @property
     def name(self) -> str:
@@ -120,11 +122,12 @@ class SiteDataset:
 
     @property
     def checksum(self) -> bytes:
-        """A hash of the labels, the patients and, if they are reproducible, all items."""
+        """A hash of the labels, the patients, the loader and, if reproducible, all items."""
         survey = self.survey
         items = [item.digest if survey.is_reproducible else item.label for item in survey.items]
         facts = self.name, len(items), items, survey.signature, self.labels, self.patients
-        return hash_content([*facts, *find_class_names(self.dataset)])
+        loader = astuple(self.loader) if self.loader else ()
+        return hash_content([*facts, *loader, *find_class_names(self.dataset)])
 
     def _hash_sampled_items(self) -> bytes:
         count = len(self.dataset)
@@ -189,11 +192,16 @@ def _open_dataset(value: object, argument: str, site: str) -> SiteDataset:
     data = value if isinstance(value, Data) else Data(value)
     dataset = data.dataset
     collate_fn = data.collate_fn
+    loader = None
     if isinstance(dataset, DataLoader):
-        _check_sampler(dataset, where)
+        loader = _read_loader_settings(dataset, where)
         collate_fn = collate_fn or dataset.collate_fn
         dataset = dataset.dataset
     dataset = _convert_to_dataset(dataset, where)
+    if loader and loader.drop_last and len(dataset) < loader.batch_size:
+        problem = f"the DataLoader has no batch: it drops all {len(dataset)} items"
+        fix = "lower its batch_size, or set drop_last=False"
+        raise DataError(codes.TOO_FEW_PATIENTS, problem, where=where, fix=fix)
     labels = _list_column(data.labels, len(dataset), f"the labels of {where}")
     if not set(labels) <= {str(index) for index in range(MAX_CLASSES)}:
         problem = f"the labels are not all integers from 0 to {MAX_CLASSES - 1}"
@@ -201,16 +209,21 @@ def _open_dataset(value: object, argument: str, site: str) -> SiteDataset:
         raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
     patients = _list_column(data.patients, len(dataset), f"the patients of {where}")
     indices = [*map(int, labels)]
-    return SiteDataset(argument, site, dataset, collate_fn, indices, patients)
+    return SiteDataset(argument, site, dataset, collate_fn, indices, patients, loader)
 
 
-def _check_sampler(loader: DataLoader[Any], where: str) -> None:
+def _read_loader_settings(loader: DataLoader[Any], where: str) -> LoaderSettings:
     batches = loader.batch_sampler
-    sampler = batches.sampler if isinstance(batches, BatchSampler) else None
-    if type(sampler) not in (RandomSampler, SequentialSampler):
+    sampler = batches.sampler if type(batches) is BatchSampler else None
+    is_plain = type(sampler) in (RandomSampler, SequentialSampler)
+    # A RandomSampler may draw with replacement, or only a part of the items.
+    draws_each_once = is_plain and not getattr(sampler, "replacement", False)
+    if not (draws_each_once and len(cast("Sized", sampler)) == len(cast("Sized", loader.dataset))):
         problem = "the DataLoader has a sampler or no batch size, which would be ignored"
         fix = "pass loader.dataset or a Subset of it; `train` can sample from its loader.dataset"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=where, fix=fix)
+    assert isinstance(batches, BatchSampler)
+    return LoaderSettings(batches.batch_size, batches.drop_last, type(sampler) is RandomSampler)
 
 
 def _convert_to_dataset(value: Any, where: str) -> Any:

@@ -101,12 +101,15 @@ class Run:
     def curves(self) -> DataFrame:
         """A table of all scores: round (from 1), virtual_time (s), twin, split, metric, value.
 
-        `split` is train (the loss of local training), validation or test.
+        `split` is train (the loss, and the numbers that `train` returns), validation or test.
         """
         rows = []
         for _, event in event_log.read_events(self.path / event_log.EVENTS_FILE):
-            if isinstance(event, events.TrainingFinished) and event.loss is not None:
-                rows.append((event.round + 1, event.t, event.twin, "train", "loss", event.loss))
+            if isinstance(event, events.TrainingFinished):
+                rows += [
+                    (event.round + 1, event.t, event.twin, "train", metric, value)
+                    for metric, value in event.numbers.items()
+                ]
             elif isinstance(event, events.Scored):
                 rows += [
                     (event.round + 1, event.t, event.twin, event.split, metric, float(value))

@@ -72,8 +72,13 @@ def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:
         for name, size in zip(unpooled_plan.shards, sizes, strict=True)
     )
 
+    # Only a plan knows the user's loaders. The pooled twin has that of the first twin.
+    first = next(iter(unpooled_plan.shards))
+    loader = unpooled_plan.scenario.for_twin(first).training.loader
+    training = scenario.training.with_loader(loader) if loader else scenario.training
+
     def count_images(steps: int) -> int:
-        return samples_seen(replace(scenario.training, steps=steps), training_plan, sum(sizes))
+        return samples_seen(replace(training, steps=steps), training_plan, sum(sizes))
 
     # Bracket the number of steps by doubling, then bisect.
     low = 1

@@ -46,7 +46,7 @@ class CurveBuilder:
                 self._rounds_done = dict.fromkeys(event.facts["twins"], 0)
                 self._attackers = event.facts.get("attacks", ())
             case events.TrainingFinished():
-                return self._add_values(event.twin, event.round, "train", {"loss": event.loss})
+                return self._add_values(event.twin, event.round, "train", event.numbers)
             case events.Scored():
                 return self._add_values(event.twin, event.round, event.split, event.metrics)
             case events.CloudMerged():

@@ -186,6 +186,7 @@ class Learner:
             result.steps,
             trained_fraction,
             result.optimizer_state,
+            metrics=result.metrics,
         )
 
     def training_plan(self, round: int) -> TrainingPlan:

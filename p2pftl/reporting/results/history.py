@@ -131,6 +131,7 @@ class RunHistory:
         refused_messages: (error code or "update filter:", reason) -> messages
         influence: (receiver, sender) -> sum of the weights over all merges
         merges: (virtual seconds, twin, senders) of each merge
+        training_metrics: the curves of each further number that `train` has returned
         rejected_trainings: local training runs that gave no usable parameters
         cloud_misses: (virtual seconds, twin) for each reply from the cloud that did not arrive
         crashes: crashes, scripted or not
@@ -154,6 +155,7 @@ class RunHistory:
     predictions: dict[str, events.PredictionsRecorded] = field(default_factory=dict)
     trainings: list[events.TrainingFinished] = field(default_factory=list)
     losses: Curves = field(default_factory=lambda: defaultdict(list))
+    training_metrics: dict[str, Curves] = field(default_factory=dict)
     shards: dict[str, events.TwinReady] = field(default_factory=dict)
     training_times: dict[str, list[tuple[float, float]]] = field(
         default_factory=lambda: defaultdict(list)
@@ -235,11 +237,14 @@ class RunHistory:
     def _add_loss(self, event: events.TrainingFinished) -> None:
         self._end_training(event)
         self.trainings.append(event)
-        if event.twin in self.last_state.attackers or event.loss is None:
+        if event.twin in self.last_state.attackers:
             return
-        self.losses[event.twin].append(
-            CurvePoint(event.t, self.last_state.round_number(event.round), event.loss)
-        )
+        round = self.last_state.round_number(event.round)
+        if event.loss is not None:
+            self.losses[event.twin].append(CurvePoint(event.t, round, event.loss))
+        for name, value in event.metrics.items():
+            curves = self.training_metrics.setdefault(name, defaultdict(list))
+            curves[event.twin].append(CurvePoint(event.t, round, value))
 
     def _add_score(self, event: events.Scored) -> None:
         if self.last_state.get_participant(event.twin).is_remote:  # tested on other patients

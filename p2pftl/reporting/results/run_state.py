@@ -77,6 +77,7 @@ class ParticipantStatus:
         incarnation: 1, and one more after each restart
         round: last round that it has finished, counted from 1
         loss_round: the round, counted from 0, whose training gave `loss`
+        training: the loss and the further numbers of that training, by name
         headline_scores: split -> every value of the headline metric so far
         scored_after: split -> round of the last of these values, counted from 1
         best_scores: each model that was the best at its time, with the current best last
@@ -110,6 +111,7 @@ class ParticipantStatus:
     round: int = 0
     loss: float | None = None
     loss_round: int = 0
+    training: Mapping[str, float] = field(default_factory=dict)
     headline_scores: dict[str, list[float]] = field(
         default_factory=lambda: {"validation": [], "test": []}
     )
@@ -557,6 +559,7 @@ class RunState:
         row.activity = "waiting"
         row.loss = event.loss
         row.loss_round = event.round
+        row.training = event.numbers
 
     def _on_role_changed(self, event: events.RoleChanged) -> None:
         row = self.get_participant(event.twin)

@@ -204,6 +204,7 @@ def _summarize_twin(
     return {
         "test": _fill_undefined(row.metrics.get("test"), metrics),
         "validation": _fill_undefined(row.metrics.get("validation"), metrics),
+        "train": dict(row.training),
         "rounds": row.round,
         "bytes_sent": row.sent,
         "compute_device": row.compute_device or None,

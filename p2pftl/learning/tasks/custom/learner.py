@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -35,7 +35,9 @@ class CustomLearner(Learner):
     results: ResultCache
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
-        """Return the numbers of `evaluate`; empty if the split has no data.
+        """Return the numbers of `evaluate`, averaged over the sites; empty without data.
+
+        A site is weighted by its items, and is left out of a number for which it gives None.
 
         Raises:
             ScenarioError: E140 if the function fails, or returns other than the monitored numbers
@@ -50,7 +52,14 @@ class CustomLearner(Learner):
     def _score(self, vector: Vector, cohort: Cohort) -> dict[str, float | None]:
         function = self.evaluate.import_function()
         batch = self.training_config.batch
-        scores = evaluate_with_function(function, self.model, vector, cohort, batch)
+        results = evaluate_with_function(function, self.model, vector, cohort, batch)
+        sites = [(self._read_scores(result), items) for result, items in results]
+        return {
+            key: _average([(scores[key], items) for scores, items in sites])
+            for key in self.monitored
+        }
+
+    def _read_scores(self, scores: object) -> dict[str, float | None]:
         fix = "return a dictionary with one number for each name in monitor, such as {'dice': 0.8}"
         if not isinstance(scores, Mapping):
             problem = f"the function returns a {type(scores).__name__}"
@@ -64,6 +73,12 @@ class CustomLearner(Learner):
             except (TypeError, ValueError, RuntimeError):
                 problem = "the function returns a value that is not a single number"
         raise ScenarioError(codes.USER_CODE_FAILED, problem, where="task.evaluate", fix=fix)
+
+
+def _average(sites: Sequence[tuple[float | None, int]]) -> float | None:
+    known = [(value, items) for value, items in sites if value is not None]
+    total = sum(items for _, items in known)
+    return sum(value * (items / total) for value, items in known) if known else None
 
 
 def _convert_to_number(value: Any) -> float | None:

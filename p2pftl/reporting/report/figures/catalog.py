@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -93,6 +94,11 @@ def _name_test_score(run: RunRecord, key: str) -> str:
     return "Test" + run.state.format_score_title("test", key).removeprefix("test")
 
 
+def name_training_figure(metric: str) -> str:
+    """Return the name of the chart of a number that `train` returns. It is a safe file name."""
+    return "training_" + re.sub(r"\W", "_", metric)
+
+
 def _list_curves(run: RunRecord) -> Charts:
     """Yield the learning curves, plotted against rounds, time and bytes sent."""
     history = run.history
@@ -107,6 +113,10 @@ def _list_curves(run: RunRecord) -> Charts:
     curves += [
         (f"validation_{lead.key}", f"Validation {lead.title}", *validation),
         ("training_loss", "Training loss", history.losses, local.losses),
+    ]
+    curves += [
+        (name_training_figure(name), f"Training {name}", own, local.training_metrics.get(name, {}))
+        for name, own in history.training_metrics.items()
     ]
     spans = run.incident_spans if len(run.incident_spans) <= MAX_MARKED_INCIDENTS else []
     clock = run.state.time_axis_label

@@ -11,7 +11,7 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.core.findings import sort_findings
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.reporting.report import narrative
-from p2pftl.reporting.report.figures.catalog import list_run_figures
+from p2pftl.reporting.report.figures.catalog import list_run_figures, name_training_figure
 from p2pftl.reporting.report.figures.curves import CurveChart
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.headline_text import describe_scope
@@ -103,6 +103,7 @@ def render_run_report(run: RunRecord) -> str:
         has_models=any(run.folder.glob("models/*.safetensors")),
         scanners=build_scanner_sections(run),
         take_figure=take_figure,
+        training_figures=[*map(name_training_figure, run.history.training_metrics)],
         scope=describe_scope(run.headline, run.state),
         cloud_result=narrative.describe_cloud_result(run.summary, run.incident_spans),
         test_sets=format_test_sets(run.facts.data),
