@@ -14,7 +14,13 @@ import typer
 from typer.core import TyperGroup, TyperOption
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError, explain_out_of_memory
+from p2pftl.core.errors import (
+    OUTPUT_IS_LOG_VARIABLE,
+    CheckpointError,
+    P2pftlError,
+    UsageError,
+    explain_out_of_memory,
+)
 from p2pftl.core.plugins.policy_files import locate_user_error
 from p2pftl.core.utils.library_versions import find_typer_error
 from p2pftl.core.utils.log_file import format_traceback
@@ -70,7 +76,8 @@ class ErrorHandlingGroup(TyperGroup):
         except P2pftlError as error:
             if os.environ.get(DEBUG_VARIABLE) == "1":
                 print_text(traceback.format_exc(), sys.stderr)
-            _print_error(str(error))
+            is_log = OUTPUT_IS_LOG_VARIABLE in os.environ
+            _print_error(error.format_for_files() if is_log else str(error))
             # After exit code 2, systemd leaves a node to its operator instead of restarting it.
             raise typer.Exit(1 if error.code == codes.RAY_DIED else 2) from None
         except KeyboardInterrupt:

@@ -15,23 +15,33 @@ from p2pftl.core import codes
 _FAILED_ALLOCATION = re.compile("DefaultCPUAllocator|std::bad_alloc")
 
 
+OUTPUT_IS_LOG_VARIABLE = "P2PFTL_OUTPUT_IS_LOG"
+"""Set by a comparison for its runs, whose output it keeps in files."""
+
+
 class P2pftlError(Exception):
     """Base class of all errors that a user sees; printed as one line, with exit code 2.
 
-    Never put a raw DICOM value, patient text or another exception's message into an argument.
+    Never put a raw DICOM value or patient text into an argument. Another exception's message is
+    allowed only if its code got no data from p2pftl, and must then be given as `quoted` too.
 
     Args:
         code: a constant of `p2pftl.core.codes`
         where: place of the error, such as "quickstart.yaml:12:3", or ""
         fix: how to fix it, or ""
+        quoted: the part of `problem` that is another exception's message. It is for the terminal
+            only, see `format_for_files`.
     """
 
-    def __init__(self, code: str, problem: str, *, where: str = "", fix: str = "") -> None:
+    def __init__(
+        self, code: str, problem: str, *, where: str = "", fix: str = "", quoted: str = ""
+    ) -> None:
         super().__init__(code, problem)
         self.code = code
         self.problem = problem
         self.where = where
         self.fix = fix
+        self.quoted = quoted
 
     def __str__(self) -> str:
         place = f"{self.where}: " if self.where else ""
@@ -42,14 +52,19 @@ class P2pftlError(Exception):
             return f"{message} {self.fix[0].upper()}{self.fix[1:]}"
         return f"{message}; {self.fix}"
 
+    def format_for_files(self) -> str:
+        """Return the message for logs and reports, which never hold another exception's text."""
+        return str(self).replace(f": {self.quoted}", "") if self.quoted else str(self)
+
     def __reduce__(self) -> tuple[object, ...]:
-        return _rebuild_error, (type(self), self.code, self.problem, self.where, self.fix)
+        arguments = self.code, self.problem, self.where, self.fix, self.quoted
+        return _rebuild_error, (type(self), *arguments)
 
 
 def _rebuild_error(
-    kind: type[P2pftlError], code: str, problem: str, where: str, fix: str
+    kind: type[P2pftlError], code: str, problem: str, where: str, fix: str, quoted: str
 ) -> P2pftlError:
-    return kind(code, problem, where=where, fix=fix)
+    return kind(code, problem, where=where, fix=fix, quoted=quoted)
 
 
 @contextmanager

@@ -10,11 +10,9 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError, explain_out_of_memory
 from p2pftl.core.plugins.fingerprints import is_library
-from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH
 from p2pftl.core.utils.optional import suggest_install
 
-# The text of any other exception may quote data, such as a patient's ID or file.
-_ERRORS_ABOUT_CODE = (AttributeError, ImportError, NameError, TypeError)
+# The text of any exception may quote data, as pandas quotes cells in a TypeError.
 _SHOW_ERROR = (
     "its text may hold patient data, and is only in the traceback: use the local executor, and on"
     " the command line set P2PFTL_DEBUG=1"
@@ -32,10 +30,7 @@ def explain_user_errors(where: str) -> Iterator[None]:
         if out_of_memory := explain_out_of_memory(error):
             raise out_of_memory from error
         problem = f"{type(error).__name__}{_find_line(error)}"
-        fix = _SHOW_ERROR
-        if isinstance(error, _ERRORS_ABOUT_CODE):
-            problem += f": {' '.join(str(error).split())[:MAX_ERROR_LENGTH]}"
-            fix = suggest_install(error) or "correct the function"
+        fix = suggest_install(error) or _SHOW_ERROR
         raise ScenarioError(codes.USER_CODE_FAILED, problem, where=where, fix=fix) from error
 
 

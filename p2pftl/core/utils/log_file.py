@@ -103,6 +103,6 @@ class LogFile(logging.Handler):
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         with self._attachment:
             if isinstance(error, P2pftlError):
-                package_logger.error(str(error))
+                package_logger.error(error.format_for_files())
             elif isinstance(error, Exception):
                 package_logger.error("unexpected error\n%s", "".join(format_traceback(error))[:-1])

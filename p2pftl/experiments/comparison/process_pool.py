@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pftl.core import codes
-from p2pftl.core.errors import P2pftlError, UsageError, describe_os_error
+from p2pftl.core.errors import OUTPUT_IS_LOG_VARIABLE, P2pftlError, UsageError, describe_os_error
 from p2pftl.core.plugins.trust import is_trust_granted
 from p2pftl.core.utils.import_path import export_import_path
 from p2pftl.core.utils.resources import Gpu, match_gpu_numbering
@@ -231,8 +231,8 @@ def _run_in_process(spec: RunSpec, executor: str, interrupts: InterruptHandler) 
                 report=False,
             )
         except P2pftlError as error:
-            log.write(f"{error}\n")
-            return "failed", str(error)
+            log.write(f"{error.format_for_files()}\n")
+            return "failed", error.format_for_files()
         log.writelines(f"{line}\n" for line in ended.lines)
     if ended.stop_signal is not None:  # the run has handled the signal, and saved itself
         interrupts.received_signals.append(ended.stop_signal)
@@ -290,6 +290,7 @@ def _describe_failure(log: Path, code: int) -> str:
 def _build_environment(gpu: Gpu | None) -> dict[str, str]:
     """Return environment variables that give a worker this import path, one thread and `gpu`."""
     variables = {**os.environ, "OMP_NUM_THREADS": "1", **export_import_path()}
+    variables[OUTPUT_IS_LOG_VARIABLE] = "1"
     if gpu:
         variables |= match_gpu_numbering() | {"CUDA_VISIBLE_DEVICES": gpu.name}
     return variables

@@ -185,7 +185,8 @@ def write_summary(
 def _explain_error(error: Exception | None) -> Iterator[Finding]:
     """Yield the error that stopped a run. The text of an unexpected one may hold patient data."""
     if isinstance(error, P2pftlError):
-        yield Finding(codes.RUN_FAILED, Level.PROBLEM, f"the run stopped at {error}")
+        text = f"the run stopped at {error.format_for_files()}"
+        yield Finding(codes.RUN_FAILED, Level.PROBLEM, text)
     elif error is not None:
         text = f"the run stopped at an unexpected {type(error).__name__}"
         yield Finding(codes.RUN_FAILED, Level.PROBLEM, text)

@@ -89,6 +89,7 @@ def _find_builder(spec: CustomModelSpec) -> Callable[..., object]:
             codes.USER_CODE_NOT_LOADED,
             f"the network's module cannot be imported: {text}",
             fix=suggest_install(error) or "install the package that contains the network",
+            quoted=text,
         ) from None
     found: object = getattr(module, name, None)
     if not callable(found):
@@ -168,9 +169,8 @@ def translate_user_code_errors(spec: ModelSpec, fix: str) -> Iterator[None]:
     try:
         yield
     except P2pftlError as error:
-        raise type(error)(
-            error.code, error.problem, where=error.where or _describe_place(spec), fix=error.fix
-        ) from None
+        error.where = error.where or _describe_place(spec)
+        raise error from None
     except (Exception, SystemExit) as error:
         text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
         raise ScenarioError(
@@ -178,6 +178,7 @@ def translate_user_code_errors(spec: ModelSpec, fix: str) -> Iterator[None]:
             f"{type(error).__name__}{_find_line(spec, error)}: {text}",
             where=_describe_place(spec),
             fix=suggest_install(error) or fix,
+            quoted=text,
         ) from None
 
 

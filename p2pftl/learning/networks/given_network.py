@@ -42,6 +42,7 @@ def make_network_builder(model: Any, argument: str) -> tuple[Callable[[int], nn.
                 where=argument,
                 fix="pass a function that takes the number of classes, or nothing, and returns a"
                 " new nn.Module; functools.partial can set its other arguments",
+                quoted=text,
             ) from error
     source = network if isinstance(model, nn.Module) else model  # the caller may go on training it
     return partial(_build_network, source), compute_fingerprint((source, network))

@@ -120,6 +120,7 @@ def _explain_errors(policy: NetworkPolicy) -> Iterator[None]:
             f" {locate_error(error)}: {text}",
             where=f"task.use = {type(policy).__name__}",
             fix=suggest_install(error) or "the network must take what `make_example` returns",
+            quoted=text,
         ) from None
 
 

@@ -88,12 +88,15 @@ def _call(function: UserFunction, key: str, *arguments: object) -> object:
             key,
             f"{type(error).__name__}: {text}",
             f"the function is called with {shapes}",
+            text,
         ) from None
 
 
-def _make_error(function: UserFunction, key: str, problem: str, fix: str) -> ScenarioError:
+def _make_error(
+    function: UserFunction, key: str, problem: str, fix: str, quoted: str = ""
+) -> ScenarioError:
     where = f"training.{key} = {function.file.stem}:{function.name}"
-    return ScenarioError(codes.USER_CODE_FAILED, problem, where=where, fix=fix)
+    return ScenarioError(codes.USER_CODE_FAILED, problem, where=where, fix=fix, quoted=quoted)
 
 
 def _describe(value: object) -> str:

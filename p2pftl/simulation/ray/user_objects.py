@@ -56,6 +56,7 @@ def explain_unloadable_objects() -> Iterator[None]:
             f"a Ray actor cannot load one of these Python objects: {type(cause).__name__}: {text}",
             where=keys,
             fix='install the same packages on all machines, or use executor="local"',
+            quoted=text,
         ) from None
 
 
@@ -83,4 +84,5 @@ def _check_serialisable(given: GivenObject) -> None:
             where=given.argument,
             fix='use executor="local", or create open files, locks and connections where they are'
             " used",
+            quoted=text,
         ) from None
