@@ -14,6 +14,7 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import count_elements
+from p2pftl.core.plugins.policy_files import ignore_origins
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.cache_folder import SITE_CACHE
@@ -112,7 +113,7 @@ def load_scenario_from_dict(values: Mapping[str, object], path: Path) -> Scenari
     """
     _check_model_files(values.get("model"))
     document = parse_yaml(dump_yaml(values), path.name, fixed_place=path.name)
-    with grant_trust():
+    with grant_trust(), ignore_origins():
         scenario = load_scenario(path, document=document)
     for key, problem, fix in _find_unsupported_settings(scenario):
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=key, fix=fix)

@@ -5,6 +5,7 @@ must be equal in every session, and must differ if the object computes something
 
 - the bytecode of the user's functions and classes, but only the names of those from libraries;
 - the defaults, closures and global variables that this code uses;
+- the source of the user's modules that a function imports in its own body;
 - the attributes of objects, and all tensors of a `torch.nn.Module`.
 
 Data are not read: a large array or container counts by its size. A callable with a string attribute
@@ -20,7 +21,9 @@ import math
 import re
 import sys
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property, partial
+from importlib.util import find_spec
 from pathlib import Path
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
 from typing import Any
@@ -36,6 +39,7 @@ _PARTS_BY_TYPE = {
     property: ("fget", "fset"),
     staticmethod: ("__func__",),
 }
+_INSTALL_FOLDERS = {"site-packages", "dist-packages"}
 # The last three are often installed from their source folders.
 _LIBRARIES = sys.stdlib_module_names | {"p2pftl", "ray", "torch"}
 
@@ -67,7 +71,7 @@ def is_library(module: str | None) -> bool:
     spec = None if package == "__main__" else getattr(sys.modules.get(package), "__spec__", None)
     places = [spec.origin or "", *(spec.submodule_search_locations or ())] if spec else []
     folders = {folder for place in places for folder in Path(place).parts}
-    return package in _LIBRARIES or bool(folders & {"site-packages", "dist-packages"})
+    return package in _LIBRARIES or bool(folders & _INSTALL_FOLDERS)
 
 
 def _list_parts(value: Any) -> Iterable[object]:
@@ -177,7 +181,28 @@ def _list_function_parts(function: FunctionType) -> Iterator[object]:
         if isinstance(value, ModuleType) and not (is_library(value.__name__) or value in modules):
             modules.append(value)
             used += [vars(value)[name] for name in attributes if name in vars(value)]
-    yield function.__code__, used
+    imported = sorted({step.argval for step in steps if step.opname == "IMPORT_NAME"})
+    yield function.__code__, [*used, *filter(None, map(_hash_users_module, imported))]
+
+
+def _hash_users_module(name: str) -> bytes:
+    """Hash the source of a module that a function imports itself, or return b"" for a library.
+
+    The module is not imported for this. A package counts with all its files.
+    """
+    package = name.partition(".")[0]
+    spec = None
+    with suppress(ImportError, ValueError):
+        spec = None if package in _LIBRARIES else find_spec(package)
+    if spec is None:
+        return b""
+    folders = [*map(Path, spec.submodule_search_locations or ())]
+    places = folders or [Path(spec.origin or "")]
+    if any(_INSTALL_FOLDERS.intersection(place.parts) for place in places):
+        return b""
+    files = sorted(file for folder in folders for file in folder.rglob("*.py")) or places
+    sources = (file.read_bytes() for file in files if file.is_file())
+    return hashlib.sha256(b"".join(sources)).digest()
 
 
 def _read_closure(function: FunctionType) -> Iterator[object]:

@@ -2,6 +2,9 @@
 
 The module is made from the content of the file, and its name contains the SHA-256. So a process on
 a machine without the file can import the same content under the same name and unpickle its objects.
+
+A file with functions or a network also keeps its *origin*, the place where the user wrote it. It
+runs as if it were there, even from a run's copy, so it finds the modules and data beside it.
 """
 
 from __future__ import annotations
@@ -9,13 +12,16 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import inspect
+import json
 import re
 import sys
 import threading
 import traceback
 from abc import ABCMeta
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
 from functools import partial
 from importlib import import_module
 from importlib.abc import SourceLoader
@@ -30,16 +36,20 @@ from p2pftl.core.errors import ScenarioError, describe_os_error, suggest_name
 from p2pftl.core.plugins.fingerprints import is_library
 from p2pftl.core.plugins.given_objects import GivenObject, find_given_object, list_given_objects
 from p2pftl.core.plugins.trust import check_python_file
+from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.optional import suggest_install
 
 T = TypeVar("T")
 
 CODE_FOLDER = "code"
 """Folder beside a resolved scenario with copies of the policy files that it names."""
+ORIGINS_FILE = "origins.json"
+"""File in `CODE_FOLDER` with the origin of each copy, by the file's stem."""
 REFERENCE_PATTERN = r"([\w-]+)(?:\.py)?:([A-Za-z_]\w*)(?:@sha256:([0-9a-f]{64}))?"
 """FILE:CLASS, or FILE:CLASS@sha256:HASH to require a certain content of the file."""
 MAX_ERROR_LENGTH = 200  # characters of an exception's text that are shown
 _import_lock = threading.RLock()
+_uses_origins = ContextVar("uses_origins", default=True)
 
 
 @dataclass(frozen=True)
@@ -87,14 +97,36 @@ class PolicyFile(SourceLoader):
                 sys.meta_path.remove(self)
 
 
+@dataclass(frozen=True)
 class NetworkFile(PolicyFile):
     """A user's Python file with torch code, imported only by the processes that need it.
 
     Unpickling it does not import the module.
+
+    Attributes:
+        origin: absolute path of the file that the user wrote, or "" if it is unknown
     """
 
+    origin: str = field(default="", compare=False)
+
     def __reduce__(self) -> tuple[object, ...]:
-        return NetworkFile, (self.path, self.source)
+        return NetworkFile, (self.path, self.source, self.origin)
+
+    def get_filename(self, fullname: str) -> str:
+        return self.origin or self.path
+
+    @property
+    def module_name(self) -> str:
+        # Equal files in two folders may read different data beside them.
+        place = self.origin if b"__file__" in self.source else ""
+        suffix = f"_{hashlib.sha256(place.encode()).hexdigest()[:8]}" if place else ""
+        return super().module_name + suffix
+
+    def import_module(self) -> ModuleType:
+        """Import the file, and let it import its neighbours, but never in place of a package."""
+        if self.origin and (folder := str(Path(self.origin).parent)) not in sys.path:
+            sys.path.append(folder)  # it stays, because a function may import when it is called
+        return super().import_module()
 
 
 @dataclass(frozen=True)
@@ -208,6 +240,48 @@ def copy_policy_files(files: Iterable[PolicyFile], folder: Path) -> None:
         copy.write_bytes(file.source)
 
 
+def record_origins(files: Iterable[PolicyFile], folder: Path) -> None:
+    """Record where the copies in `folder`/code came from. They then run as if they were there.
+
+    Raises:
+        OSError: if the record cannot be written
+    """
+    origins = {one.stem: one.origin for one in files if isinstance(one, NetworkFile) and one.origin}
+    known = _read_origins(folder / CODE_FOLDER)
+    if origins.items() - known.items():
+        content = json.dumps(known | origins, indent=2).encode()
+        write_atomically(folder / CODE_FOLDER / ORIGINS_FILE, content)
+
+
+@contextmanager
+def ignore_origins() -> Iterator[None]:
+    """Within a `with` block, resolve references to files that cannot import their neighbours.
+
+    A live site approves single files by their hashes, and must run no others.
+    """
+    token = _uses_origins.set(False)
+    try:
+        yield
+    finally:
+        _uses_origins.reset(token)
+
+
+def _read_origins(code_folder: Path) -> dict[str, str]:
+    with suppress(OSError, ValueError, AttributeError):
+        origins = json.loads((code_folder / ORIGINS_FILE).read_bytes())
+        return {stem: path for stem, path in origins.items() if isinstance(path, str)}
+    return {}
+
+
+def _find_origin(file: PolicyFile, folder: Path) -> str:
+    if not _uses_origins.get():
+        return ""
+    path = Path(file.path)
+    if path.parent == folder:
+        return str(path.absolute())
+    return _read_origins(path.parent).get(file.stem, "")
+
+
 def find_policy_file(reference: str, folder: Path) -> tuple[PolicyFile, str]:
     """Resolve a FILE:NAME reference to the policy file and the class or function name.
 
@@ -246,7 +320,7 @@ def find_user_function(reference: str, folder: Path) -> UserFunction:
     if given := find_given_object(reference):
         return UserFunction(given, given.name)
     file, name = find_policy_file(reference, folder)
-    return UserFunction(NetworkFile(file.path, file.source), name)
+    return UserFunction(NetworkFile(file.path, file.source, _find_origin(file, folder)), name)
 
 
 def load_policy_class(reference: str, folder: Path, base: type) -> type:
@@ -310,12 +384,13 @@ def import_policy_file(file: PolicyFile) -> ModuleType:
         return file.import_module()
     except (Exception, SystemExit) as error:
         # Find the failing line. A syntax error has no traceback frame in the file.
+        name = file.get_filename(file.module_name)
         lines = [
             frame.lineno
             for frame in traceback.extract_tb(error.__traceback__)
-            if frame.filename == file.path
+            if frame.filename == name
         ]
-        if isinstance(error, SyntaxError) and error.filename == file.path:
+        if isinstance(error, SyntaxError) and error.filename == name:
             lines.append(error.lineno)
         place = f"{file.path}:{lines[-1]}" if lines else file.path
         text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
@@ -329,11 +404,14 @@ def import_policy_file(file: PolicyFile) -> ModuleType:
             neighbour = Path(file.path).parent / (error.name or "")
             is_neighbour = neighbour.is_dir() or Path(f"{neighbour}.py").is_file()
             fix = "the file can import installed packages, but not other files beside it"
+            if isinstance(file, NetworkFile) and file.origin:
+                fix = "install that package, or put the module beside the file"
             fix = fix if is_neighbour else suggest_install(error) or fix
         raise ScenarioError(
             codes.USER_CODE_NOT_LOADED,
             f"the Python file cannot be imported: {type(error).__name__} at {place}: {text}",
             fix=fix,
+            quoted=text,
         ) from None
 
 

@@ -65,12 +65,13 @@ def run(
             patients or a `collate_fn`. The network gets its items unchanged. Without `evaluate`,
             an item is (input, label), (input, label, patient) or {"image": ..., "label": ...}.
         validation: validation data in the form of `data`. None holds out a fifth of each twin's
-            patients.
+            patients, and a number that fraction. With 0, every item trains.
         test: a test set on which every twin is scored, or site -> that site's test set. None holds
             out a fifth of each site's patients.
         public: the public dataset of the method fedmd. Its labels are ignored.
         train: your own `train(network, loader, round)`, which changes the network in place and may
-            return the mean loss. See `p2pftl.policies.TrainingRound`. None uses p2pftl's loop.
+            return the mean loss, or a dictionary of numbers. See `p2pftl.policies.TrainingRound`.
+            None uses p2pftl's loop.
         evaluate: your own `evaluate(network, loader)`, which returns a dictionary of numbers, or
             the section `evaluate` of a scenario. None scores the network as a classifier.
         monitor: the name of each number that `evaluate` returns, with "max" if higher is better
@@ -95,6 +96,7 @@ def run(
         KeyboardInterrupt: on an interrupt, after the run has been saved. To resume, call
             `run(folder)` with the same Python objects, such as `model` and `data`.
     """
+    from p2pftl.experiments.runner.checkpoints import read_name
     from p2pftl.experiments.runner.run import run_scenario
     from p2pftl.reporting.report.terminal.live import choose_display
 
@@ -103,12 +105,14 @@ def run(
     resume = False
     # A folder is an earlier run, which resumes from the scenario saved in it.
     if isinstance(source, Path) and source.is_dir():
-        if folder:
+        if folder and folder.resolve() != source.resolve():
             problem = "the output folder `out` cannot be changed when a run is resumed"
             raise UsageError(codes.INVALID_OPTIONS, problem, fix="omit the argument `out`")
         folder = source
         source = source / SCENARIO_FILE
         resume = True
+        if variant is not None and f"-{variant}" in read_name(folder):
+            variant = None  # the saved scenario is that of the variant
     elif isinstance(source, Path) and folder:
         check_outside_scenario(folder, source, "run")
     settings |= {"model": model, "data": data, "validation": validation, "test": test}

@@ -24,7 +24,7 @@ from p2pftl.core.errors import (
     describe_os_error,
     suggest_name,
 )
-from p2pftl.core.plugins.policy_files import copy_policy_files
+from p2pftl.core.plugins.policy_files import copy_policy_files, record_origins
 from p2pftl.experiments.comparison.grid_points import (
     format_grid_settings,
     format_grid_value,
@@ -32,6 +32,7 @@ from p2pftl.experiments.comparison.grid_points import (
     parse_grid_axis,
 )
 from p2pftl.experiments.runner.checkpoints import find_resume_point
+from p2pftl.experiments.runner.code_identity import fingerprint_code, list_changed_code
 from p2pftl.experiments.runner.run_folder import (
     RUN_FILES,
     RUN_SUBFOLDERS,
@@ -145,12 +146,12 @@ class RunSpec:
 
     @property
     def _has_same_scenario(self) -> bool:
-        """Whether the scenario saved in the run folder is identical to the planned one."""
+        """Whether the scenario saved in the run folder and its code are the planned ones."""
         try:
             text = (self.folder / SCENARIO_FILE).read_text(encoding="utf-8")
         except (OSError, ValueError):
             return False
-        return text == self.scenario_text
+        return text == self.scenario_text and not list_changed_code(self.scenario, self.folder)
 
     def prepare_folder(self) -> None:
         """Remove the files of an earlier run and write the scenario.
@@ -166,6 +167,7 @@ class RunSpec:
                 (self.folder / name).unlink(missing_ok=True)
             self.scenario_file.write_text(self.scenario_text, encoding="utf-8")
             copy_policy_files(self.scenario.files, self.scenario_file.parent)
+            record_origins(self.scenario.files, self.scenario_file.parent)
         except OSError as error:
             raise UsageError(
                 codes.OUTPUT_NOT_WRITABLE,
@@ -237,6 +239,7 @@ def make_variant(
             problem = f"{name} sets the seed, but a comparison gives all variants the same seeds"
             fix = "list them in `seeds`"
             raise UsageError(codes.INVALID_OPTIONS, problem, where=setting.place, fix=fix)
+    fingerprint_code(scenario)  # before planning calls the functions that build the data
     # A limited site is compared with training alone. A closed-form classifier always does that.
     is_closed_form = scenario.knowledge and scenario.knowledge.has_closed_form_head
     lacks_local = scenario.exchanges_models and not (is_closed_form and scenario.task.is_classifier)

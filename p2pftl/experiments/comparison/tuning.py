@@ -12,7 +12,7 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.metrics import Metric
-from p2pftl.core.plugins.policy_files import copy_policy_files
+from p2pftl.core.plugins.policy_files import copy_policy_files, record_origins
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.run_matrix import RunSpec, Variant
 from p2pftl.reporting.results.table import Table
@@ -62,6 +62,7 @@ def make_trials(variant: Variant, tuning: TuningSection, folder: Path) -> list[T
     folder.mkdir(parents=True, exist_ok=True)
     file.write_text(dump_scenario(variant.scenario), encoding="utf-8")
     copy_policy_files(variant.scenario.files, folder)
+    record_origins(variant.scenario.files, folder)
     measured = variant.scenario.all_metrics
     trials = []
     metric = measured[tuning.metric] if tuning.metric else measured.leading

@@ -22,7 +22,13 @@ from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import label_activities, track_activity
 from p2pftl.core.utils.resources import Gpu
 from p2pftl.data.cache import workers
-from p2pftl.experiments.runner.checkpoints import check_resumable, check_same_data, is_complete
+from p2pftl.experiments.runner.checkpoints import (
+    check_resumable,
+    check_same_data,
+    is_complete,
+    read_name,
+)
+from p2pftl.experiments.runner.code_identity import fingerprint_code, record_code
 from p2pftl.experiments.runner.event_sinks import EventSink, OpenedSink, check_sinks
 from p2pftl.experiments.runner.finalize import RunOutcome, finish_run, log_outcome, read_outcome
 from p2pftl.experiments.runner.run_folder import (
@@ -108,10 +114,12 @@ def run_scenario(
     check_sinks((*scenario.sinks, *sinks))
     scenario = pin_pretrained_model(scenario)  # here, where a download can show its progress
     reaper = start_cleanup_process()
+    fingerprint_code(scenario)
     if executor == "ray":
         check_address(address)
     if resume:
         assert out is not None
+        scenario = replace(scenario, name=read_name(out))  # a label, but the messages carry it
         check_resumable(out, scenario)
         if is_complete(out, scenario):
             hint = "; after an early stop, also set stop to null" if scenario.stop else ""
@@ -154,13 +162,21 @@ def run_scenario(
                 folder.remove_unstarted_run()
                 raise
             if isinstance(error, P2pftlError):
-                error.fix = f"{error.fix}, then {hint}" if error.fix else hint
+                error.fix = _add_hint(error, hint)
                 raise
             notices.info(hint)
             raise
         if interrupts.stop_requested and not is_complete(folder.path, scenario):
             ended.lines.append(hint)
         return log_outcome(replace(ended, folder=folder.path, stop_signal=interrupts.stop_signal))
+
+
+def _add_hint(error: P2pftlError, hint: str) -> str:
+    """Return an error's fix, followed by the hint on how to resume the run."""
+    if error.code == codes.USER_CODE_FAILED:  # a run never continues with other code
+        hint = f"after a change of your code, start a new run in a new folder; otherwise {hint}"
+        return f"{error.fix}; {hint}" if error.fix else hint
+    return f"{error.fix}, then {hint}" if error.fix else hint
 
 
 @dataclass(frozen=True)
@@ -183,6 +199,8 @@ class _Stage:
 
     def write_scenario(self) -> None:
         self.folder.write_scenario(dump_scenario(self.scenario), self.scenario.files)
+        with self.folder.explain_write_errors():
+            record_code(self.scenario, self.folder.path)
 
 
 def _iterate_stages(
@@ -350,7 +368,7 @@ class _StageRunner:
         try:
             logs.close()
         except P2pftlError as error:
-            outcome.note_recording_failures(str(error))
+            outcome.note_recording_failures(error.format_for_files())
         outcome.cache = plan.describe_cache()
         if not outcome.ran_to_end:
             return outcome, {}

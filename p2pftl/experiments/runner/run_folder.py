@@ -10,8 +10,8 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Iterable
-from contextlib import ExitStack
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from p2pftl.core import codes
@@ -107,13 +107,19 @@ class RunFolder:
         Raises:
             UsageError: E510, if the folder cannot be written
         """
-        try:
+        with self.explain_write_errors():
             if not self._has_run:
                 self._remove_earlier_run()
             self._has_run = True
             (self.path / SCENARIO_FILE).write_text(scenario, encoding="utf-8")
             copy_policy_files(files, self.path)
             self.log.enable()
+
+    @contextmanager
+    def explain_write_errors(self) -> Iterator[None]:
+        """Convert an `OSError` within a `with` block to the error E510."""
+        try:
+            yield
         except OSError as error:
             raise self._build_access_error("written", error) from error
 

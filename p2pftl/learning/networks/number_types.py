@@ -34,7 +34,9 @@ class NumberTypes:
 
         A tensor that has not changed, such as a frozen one, gets back its exact values.
         """
-        for name, tensor in _list_tensors(network).items() if self.types else ():
+        if not self.types:
+            return network
+        for name, tensor in _list_tensors(network).items():
             exact = self.exact_values.get(name)
             if exact is not None and torch.equal(exact.to(tensor), tensor):
                 tensor.data = exact.to(tensor.device, copy=True)

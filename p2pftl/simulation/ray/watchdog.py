@@ -79,7 +79,9 @@ class ActorWatchdog:
         with contextlib.suppress(Exception):  # an actor has exited, or Ray is stopping
             ready, _ = ray.wait(answers, num_returns=len(answers), timeout=PROGRESS_TIMEOUT)
             busy = [activities for activities in ray.get(ready) if activities]
-            longest = max(busy, key=lambda activities: activities[0].seconds, default=[])
+            longest: list[Progress] = max(
+                busy, key=lambda activities: activities[0].seconds, default=[]
+            )
             others = (one for activities in busy if activities is not longest for one in activities)
             return [*longest, *(one for one in others if one.stalled_seconds)]
         return []

@@ -86,3 +86,15 @@ def test_progress_line_is_erased_before_other_terminal_output(
         print_text("result", terminal)
     assert "waiting" in terminal.getvalue()
     assert "\r\x1b[Kresult\n" in terminal.getvalue()
+
+
+@pytest.mark.parametrize("is_watched", [True, False])
+def test_only_a_watched_activity_stalls_and_only_until_it_advances(is_watched: bool) -> None:
+    clock = [0.0]
+    activity = Activity("north: training.function", lambda: clock[0], is_watched=is_watched)
+    activity.update(1, 9)
+    clock[0] = 75.0
+    assert activity.measure_progress().stalled_seconds == (75 if is_watched else 0)
+    assert ("no batch" in format_progress(activity.measure_progress())) == is_watched
+    activity.advance()
+    assert not activity.measure_progress().stalled_seconds
