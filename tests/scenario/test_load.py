@@ -120,7 +120,7 @@ def test_minimal_scenario_loads_with_defaults(write: Write) -> None:
             "data.split.alpha = 0: must be > 0",
         ),
         ("data", "{use: synthetic_ct, test: ^0.9}", "E118", "must be < 0.9"),
-        ("data", "{use: synthetic_ct, validation: ^0}", "E118", "must be > 0"),
+        ("data", "{use: synthetic_ct, test: ^0}", "E118", "must be > 0"),
         ("partners", "{use: random, k: ^0}", "E118", "must be >= 1"),
         ("pace", "{use: synchronous, deadline: ^0}", "E118", "must be > 0"),
         ("cloud", "{use: fedavg, every: ^0}", "E118", "cloud.every = 0"),

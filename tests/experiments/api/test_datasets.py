@@ -257,7 +257,8 @@ def test_rows_of_a_table_that_are_also_tested_are_a_warning_unless_equal_by_chan
     measured = torch.randn(40, 6, generator=torch.Generator())
     labels = torch.arange(40) % 2
     for rows, count in ((measured, 1), ((measured > 0).float(), 0)):
-        run = train(model=Recording(6), data=(rows, labels), test=(rows, labels), topology=RING)
+        test = rows[:20], labels[:20]
+        run = train(model=Recording(6), data=(rows, labels), test=test, topology=RING)
         assert len(list_findings(run, "E305")) == count
 
 

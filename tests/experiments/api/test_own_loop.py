@@ -246,7 +246,7 @@ def test_sites_with_own_test_sets_are_scored_within_sites() -> None:
     test = {name: make_rows(10, size + 2) for name, size in SIZES.items()}
     run = run_own(test=test, evaluate=count_items, monitor={"items": "max"})
     assert run.headline.value == 10
-    assert run.summary["mean"]["items"] == 30
+    assert run.summary["mean"]["items"] == 10  # the mean of three sites
     assert "E832" not in {finding.code for finding in run.findings}
 
 

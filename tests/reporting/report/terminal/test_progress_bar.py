@@ -13,6 +13,7 @@ from p2pftl.cli.errors import ErrorHandlingGroup
 from p2pftl.cli.options import Quiet
 from p2pftl.core.utils.progress import (
     Activity,
+    format_progress,
     label_activities,
     list_progress,
     track_activity,
