@@ -100,7 +100,7 @@ class Estimate:
         """The value and its 95 % confidence limits, which are None if they are undefined."""
         variance = float(self.influence @ self.influence)
         count = self.patients
-        value = round(self.value, DIGITS)
+        value = _round_score(self.value)
         if count < 2 or (self.sizes is None and variance + self.added_variance < 1e-20):
             return value, None, None  # patients that all agree say nothing about the scatter
         stretch = _compute_t_quantile(count - 1) * math.sqrt(count / (count - 1))
@@ -112,7 +112,7 @@ class Estimate:
             if self.added_variance:
                 low = max(-1.0, low)
                 high = min(1.0, high)
-            return value, round(low, DIGITS), round(high, DIGITS)
+            return value, _round_score(low), _round_score(high)
         # Proportions get Wilson's interval, with a sample size derived from the variance.
         min_size, max_size = self.sizes
         size = min_size
@@ -350,3 +350,9 @@ def _compute_t_quantile(degrees: int) -> float:
     from scipy.special import stdtrit  # slow to import
 
     return float(stdtrit(degrees, 0.5 + CONFIDENCE_LEVEL / 2))
+
+
+def _round_score(value: float) -> float:
+    """Round to `DIGITS` decimals, but keep as many significant digits of a small score."""
+    is_small = 1e-15 < abs(value) < 1e-3  # a still smaller value is a rounding error
+    return float(f"{value:.{DIGITS}g}") if is_small else round(value, DIGITS)
