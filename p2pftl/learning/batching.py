@@ -58,17 +58,21 @@ def split_into_batches(n: int, batch: int) -> list[slice]:
 
 
 def iterate_batches(
-    n: int, training_config: TrainingConfig, phase: Phase
+    n: int, training_config: TrainingConfig, phase: Phase, round: int = 0
 ) -> Iterator[tuple[int, slice]]:
     """Yield the epoch number and the slice of sample positions for each training batch.
 
     The number of batches comes from the first of these that is set: `phase.epochs`,
     `training_config.steps`, `training_config.epochs`.
+
+    Args:
+        round: the round, from 0. Without shuffling, the steps go on where the last round ended.
     """
     batches = _split_epoch(n, training_config)
     if phase.epochs is None and training_config.steps is not None:
         endless = ((epoch, rows) for epoch in itertools.count() for rows in batches)
-        yield from itertools.islice(endless, training_config.steps)
+        taken = 0 if training_config.shuffles else round * training_config.steps % len(batches)
+        yield from itertools.islice(endless, taken, taken + training_config.steps)
     else:
         for epoch in range(training_config.epochs if phase.epochs is None else phase.epochs):
             for rows in batches:

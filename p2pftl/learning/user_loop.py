@@ -14,7 +14,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -32,7 +32,7 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.data.datasets.arguments import LoaderSettings
 from p2pftl.data.datasets.cohort import DatasetCohort
 from p2pftl.data.datasets.generators import GLOBAL_GENERATORS, use_seed
-from p2pftl.learning.batching import iterate_batches, samples_seen, split_as_loader
+from p2pftl.learning.batching import iterate_batches, split_as_loader
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import OptimizerState, TrainingDiverged
 from p2pftl.learning.networks.flat_module import FlatModule
@@ -66,14 +66,16 @@ def train_with_function(
     assert training_config.function is not None
     seed, twin, number = key
     trained = plan.phase.trained
-    batches = [rows for _, rows in iterate_batches(len(cohort), training_config, plan.phase)]
+    steps = iterate_batches(len(cohort), training_config, plan.phase, number)
+    batches = [rows for _, rows in steps]
+    settings = LoaderSettings(training_config.batch, shuffle=True)
+    if training_config.loader:
+        settings = replace(training_config.loader, batch_size=training_config.batch)
     dataset, collate_fn = _get_training_dataset(model, cohort)
     with _isolate(
         model, cohort, derive_seed(seed, "train", twin, number), FUNCTION_KEY
     ) as activity:
-        sampler = _Batches(
-            len(cohort), batches, training_config.batch, training_config.shuffles, activity
-        )
+        sampler = _Batches(len(cohort), batches, settings, activity)
         loader = _RoundLoader(dataset, batch_sampler=sampler, collate_fn=collate_fn)
         network = _copy_network(model, start, trained)
         round = TrainingRound(key, training_config.lr, network, state or {})
@@ -87,9 +89,8 @@ def train_with_function(
     if not (math.isfinite(loss or 0.0) and np.isfinite(vector).all()):
         problem = f"{twin}, round {number}: training diverged (loss or weights are not finite)"
         raise TrainingDiverged(codes.TRAINING_DIVERGED, problem, fix="lower the learning rate")
-    samples = samples_seen(training_config, plan, len(cohort))
-    metrics = {name: value for name, value in numbers.items() if math.isfinite(value)}
-    return TrainingResult(vector, loss, samples, len(batches), trained, state, metrics)
+    samples = sum(rows.stop - rows.start for rows in batches)
+    return TrainingResult(vector, loss, samples, len(batches), trained, state, numbers)
 
 
 def evaluate_with_function(
@@ -111,10 +112,9 @@ def evaluate_with_function(
         ScenarioError: E140 if the function fails
     """
     for dataset, collate_fn, settings in _list_evaluation_sets(model, cohort, batch):
-        size = settings.batch_size
-        batches = split_as_loader(len(dataset), size, drop_last=settings.drop_last)
+        batches = split_as_loader(len(dataset), settings.batch_size, drop_last=settings.drop_last)
         with _isolate(model, cohort, 0, "task.evaluate") as activity, torch.no_grad():
-            sampler = _Batches(len(dataset), batches, size, False, activity)
+            sampler = _Batches(len(dataset), batches, replace(settings, shuffle=False), activity)
             loader = _RoundLoader(dataset, batch_sampler=sampler, collate_fn=collate_fn)
             result = function(_copy_network(model, vector, ()), loader)
         yield result, batches[-1].stop
@@ -189,14 +189,12 @@ class _Batches:
 
     Attributes:
         count: number of items
-        shuffles: whether each epoch has a new order
         activity: counts the batches that the function has taken
     """
 
     count: int
     batches: Sequence[slice]
-    batch_size: int
-    shuffles: bool
+    settings: LoaderSettings
     activity: Activity
 
     def __len__(self) -> int:
@@ -206,24 +204,32 @@ class _Batches:
         order = list(range(self.count))
         for done, rows in enumerate(self.batches):
             self.activity.update(done, len(self.batches))
-            if rows.start == 0 and self.shuffles:
+            if rows.start == 0 and self.settings.shuffle:
                 order = torch.randperm(self.count).tolist()
             yield order[rows]
         self.activity.update(len(self.batches), len(self.batches))
 
 
 class _RoundLoader(DataLoader[Any]):
-    """A loader with a batch sampler that still tells its `batch_size`, as training code expects."""
+    """A loader with a batch sampler that still tells its settings, as training code expects."""
 
     batch_sampler: _Batches
 
     @property
     def batch_size(self) -> int:
-        return self.batch_sampler.batch_size
+        return self.batch_sampler.settings.batch_size
 
     @batch_size.setter
     def batch_size(self, size: int | None) -> None:
         """Ignore the None that `DataLoader` assigns."""
+
+    @property
+    def drop_last(self) -> bool:
+        return self.batch_sampler.settings.drop_last
+
+    @drop_last.setter
+    def drop_last(self, value: bool) -> None:
+        """Ignore the False that `DataLoader` assigns."""
 
 
 @dataclass(frozen=True)

@@ -407,6 +407,8 @@ def import_policy_file(file: PolicyFile) -> ModuleType:
             if isinstance(file, NetworkFile) and file.origin:
                 fix = "install that package, or put the module beside the file"
             fix = fix if is_neighbour else suggest_install(error) or fix
+            if isinstance(file, NetworkFile) and not Path(file.origin).parent.is_dir():
+                fix = f"the project is no longer at {file.origin}: add its folder to PYTHONPATH"
         raise ScenarioError(
             codes.USER_CODE_NOT_LOADED,
             f"the Python file cannot be imported: {type(error).__name__} at {place}: {text}",

@@ -19,7 +19,7 @@ from p2pftl.core.plugins.policy_files import (
     import_policy_file,
     record_origins,
 )
-from p2pftl.learning.config import CustomModelSpec
+from p2pftl.learning.config import CustomModelSpec, ModelSpec
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.scenario.schema import Scenario
 
@@ -29,7 +29,7 @@ FINGERPRINTS_FILE = Path(CODE_FOLDER, "fingerprints.json")
 _first_fingerprints: dict[tuple[str, str], str] = {}
 
 
-def fingerprint_code(scenario: Scenario) -> dict[str, str]:
+def fingerprint_code(scenario: Scenario | ModelSpec) -> dict[str, str]:
     """Import the user's functions and networks, and return their fingerprints by FILE:NAME.
 
     Call this before any of them runs, because they may change the global variables that they use.
@@ -58,7 +58,7 @@ def record_code(scenario: Scenario, folder: Path) -> None:
         (folder / FINGERPRINTS_FILE).write_text(json.dumps(fingerprints, indent=2), "utf-8")
 
 
-def list_changed_code(scenario: Scenario, folder: Path) -> list[str]:
+def list_changed_code(scenario: Scenario | ModelSpec, folder: Path) -> list[str]:
     """Return FILE:NAME of each function or network that has changed since the run in `folder`."""
     try:
         before = dict(json.loads((folder / FINGERPRINTS_FILE).read_bytes()))

@@ -5,6 +5,7 @@ The sections of the report are drawn from it.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
@@ -243,8 +244,9 @@ class RunHistory:
         if event.loss is not None:
             self.losses[event.twin].append(CurvePoint(event.t, round, event.loss))
         for name, value in event.metrics.items():
-            curves = self.training_metrics.setdefault(name, defaultdict(list))
-            curves[event.twin].append(CurvePoint(event.t, round, value))
+            if math.isfinite(value):
+                curves = self.training_metrics.setdefault(name, defaultdict(list))
+                curves[event.twin].append(CurvePoint(event.t, round, value))
 
     def _add_score(self, event: events.Scored) -> None:
         if self.last_state.get_participant(event.twin).is_remote:  # tested on other patients

@@ -290,3 +290,29 @@ def test_twin_whose_function_makes_no_progress_is_named_in_the_log(
     monkeypatch.setattr(logger, "filters", [notice])
     result = run(data=make_sites(batch_size=8), train=wait_until_named)
     assert "b: training.function has taken no batch" in (result.path / "p2pftl.log").read_text()
+
+
+def test_steps_of_a_loader_without_shuffling_go_on_in_the_next_round() -> None:
+    def report_ids(network: nn.Module, loader: Any, round: object) -> dict[str, Tensor]:
+        assert loader.drop_last
+        ids = torch.cat([ids for _, ids in loader])
+        return {"first": ids[0], "last": ids[-1]}
+
+    data = {name: DataLoader(Numbered(16, 1 + k), 3, drop_last=True) for k, name in enumerate("ab")}
+    keys = {"validation": 0, "test": make_dataset(9), "training": {"steps": 2}, "rounds": 3}
+    curves = run(data=data, train=report_ids, **keys).curves
+    values = curves.query("split == 'train' and twin == 'a'")["value"]
+    assert list(values) == [0, 5, 6, 11, 12, 2]
+
+
+def test_tiny_score_and_infinite_number_are_not_lost() -> None:
+    result = run(
+        data=make_sites(batch_size=8),
+        train=lambda network, loader, round: {"epsilon": float("inf")},
+        evaluate=lambda network, loader: {"error": 1.5e-7},
+        monitor={"error": "min"},
+        report=True,
+    )
+    assert result.headline.value == pytest.approx(1.5e-7)
+    assert list(result.curves.query("metric == 'epsilon'")["value"]) == [float("inf")] * 2
+    assert result.summary["twins"]["a"]["train"] == {"epsilon": None}

@@ -216,3 +216,25 @@ def test_run_from_python_resumes_with_the_very_same_call(
         p2pftl.run(**call)
     monkeypatch.delenv("PROJECT_FAULT")
     assert p2pftl.run(out, **call).summary["status"] == "done"
+
+
+@pytest.mark.slow
+def test_loading_a_model_warns_if_a_module_of_its_network_has_changed(tmp_path: Path) -> None:
+    file = write_project(tmp_path / "project")
+    layers = file.with_name("project_layers.py")
+    layers.write_text("import torch\ndef build(): return torch.nn.Linear(4, 2)")
+    code = PROJECT.replace("torch.nn.Linear(4, 2)", "project_layers.build()")
+    code += "import project_layers\ndef evaluate(network, loader): return {'one': 1}"
+    file.with_name("project.py").write_text(code)
+    task = {"use": "custom", "evaluate": "project:evaluate", "monitor": {"one": "max"}}
+    p2pftl.run(file, task=task, out=tmp_path / "run", quiet=True, report=False)
+    script = "import p2pftl; p2pftl.open('run').twin('ct-01', trust=True).model()"
+
+    def load() -> str:
+        command = [sys.executable, "-B", "-c", script]
+        ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+        return ended.stdout + ended.stderr
+
+    assert "has changed" not in load()
+    layers.write_text("import torch\ndef build(): return torch.nn.Linear(4, 2).eval()")
+    assert "has changed" in load()
