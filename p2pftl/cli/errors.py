@@ -74,7 +74,7 @@ class ErrorHandlingGroup(TyperGroup):
                 code = super().invoke(ctx)
             flush_stdout()
         except P2pftlError as error:
-            if os.environ.get(DEBUG_VARIABLE) == "1":
+            if _shows_tracebacks():
                 print_text(traceback.format_exc(), sys.stderr)
             is_log = OUTPUT_IS_LOG_VARIABLE in os.environ
             _print_error(error.format_for_files() if is_log else str(error))
@@ -135,7 +135,7 @@ def _log_unexpected_error(error: Exception) -> str:
     Exception messages are omitted from the log, because they may contain patient data. With
     P2PFTL_DEBUG=1, the full traceback is printed instead.
     """
-    if os.environ.get(DEBUG_VARIABLE) == "1":
+    if _shows_tracebacks():
         print_text(traceback.format_exc(), sys.stderr)
         return f"unexpected {type(error).__name__}"
     try:
@@ -159,3 +159,8 @@ def close_stdout() -> None:
     """Redirect stdout to the null device, so that a broken pipe raises no error at exit."""
     with suppress(OSError, ValueError, AttributeError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+def _shows_tracebacks() -> bool:
+    """Return whether the user wants tracebacks, and they go to the terminal and not to a log."""
+    return os.environ.get(DEBUG_VARIABLE) == "1" and OUTPUT_IS_LOG_VARIABLE not in os.environ

@@ -9,9 +9,7 @@ result in one process, on Ray, and after a crash or a resume.
 
 from __future__ import annotations
 
-import copy
 import math
-from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -35,6 +33,7 @@ from p2pftl.data.datasets.generators import GLOBAL_GENERATORS, use_seed
 from p2pftl.learning.batching import iterate_batches, split_as_loader
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import OptimizerState, TrainingDiverged
+from p2pftl.learning.networks.copying import copy_module
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.training_loop import TrainingKey, TrainingResult, use_isolated_random_state
 from p2pftl.learning.training_round import FUNCTION_KEY, TrainingRound
@@ -117,7 +116,7 @@ def evaluate_with_function(
             sampler = _Batches(len(dataset), batches, replace(settings, shuffle=False), activity)
             loader = _RoundLoader(dataset, batch_sampler=sampler, collate_fn=collate_fn)
             result = function(_copy_network(model, vector, ()), loader)
-        yield result, batches[-1].stop
+        yield result, len(dataset)
 
 
 @contextmanager
@@ -137,10 +136,7 @@ def _copy_network(model: FlatModule, vector: Vector, trained: Sequence[str]) -> 
     """Return a copy of the module in which only the tensors `trained` can change."""
     model.load(vector)
     model.set_trainable(trained)
-    # Each module has a dozen empty tables of hooks, which would take most of the time to copy.
-    members = [member for layer in model.module.modules() for member in vars(layer).values()]
-    empty = [one for one in members if type(one) in (OrderedDict, dict, set) and not one]
-    network = copy.deepcopy(model.module, {id(one): type(one)() for one in empty})
+    network = copy_module(model.module)
     model.freeze()
     model.number_types.restore(network)
     # After `network.train()`, a frozen BatchNorm would use the statistics of each batch.

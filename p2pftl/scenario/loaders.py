@@ -48,8 +48,9 @@ def adopt_loaders(scenario: Scenario, shards: Mapping[str, Shard]) -> Scenario:
         scenario = replace(scenario, loaders={name: one for name, one in loaders.items() if one})
     for name, loader in loaders.items():
         batch = scenario.for_twin(name).training.batch
-        count = len(shards[name].train)
-        if loader and loader.drop_last and count < batch and not scenario.pooled:
+        held = shards.values() if scenario.pooled else [shards[name]]
+        count = sum(len(shard.train) for shard in held)
+        if loader and loader.drop_last and count < batch:
             problem = (
                 f"twin {name} has {count} training items, so drop_last leaves no batch of {batch}"
             )

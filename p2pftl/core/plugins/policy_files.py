@@ -35,6 +35,13 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, describe_os_error, suggest_name
 from p2pftl.core.plugins.fingerprints import is_library
 from p2pftl.core.plugins.given_objects import GivenObject, find_given_object, list_given_objects
+from p2pftl.core.plugins.project_modules import (
+    ModuleClashError,
+    add_project_folder,
+    choose_place,
+    list_places,
+    record_imports,
+)
 from p2pftl.core.plugins.trust import check_python_file
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.optional import suggest_install
@@ -123,10 +130,15 @@ class NetworkFile(PolicyFile):
         return super().module_name + suffix
 
     def import_module(self) -> ModuleType:
-        """Import the file, and let it import its neighbours, but never in place of a package."""
-        if self.origin and (folder := str(Path(self.origin).parent)) not in sys.path:
-            sys.path.append(folder)  # it stays, because a function may import when it is called
-        return super().import_module()
+        """Import the file, and let it import its neighbours, but never in place of a package.
+
+        Raises:
+            ScenarioError: E139 if another project has imported a module of a neighbour's name
+        """
+        if self.origin:
+            add_project_folder(Path(self.origin).parent)
+        with record_imports(self.module_name):
+            return super().import_module()
 
 
 @dataclass(frozen=True)
@@ -246,11 +258,16 @@ def record_origins(files: Iterable[PolicyFile], folder: Path) -> None:
     Raises:
         OSError: if the record cannot be written
     """
-    origins = {one.stem: one.origin for one in files if isinstance(one, NetworkFile) and one.origin}
-    known = _read_origins(folder / CODE_FOLDER)
-    if origins.items() - known.items():
+    code_folder = folder / CODE_FOLDER
+    origins = {
+        file.stem: list_places(Path(file.origin), code_folder)
+        for file in files
+        if isinstance(file, NetworkFile) and file.origin
+    }
+    known = _read_origins(code_folder)
+    if known | origins != known:
         content = json.dumps(known | origins, indent=2).encode()
-        write_atomically(folder / CODE_FOLDER / ORIGINS_FILE, content)
+        write_atomically(code_folder / ORIGINS_FILE, content)
 
 
 @contextmanager
@@ -266,10 +283,10 @@ def ignore_origins() -> Iterator[None]:
         _uses_origins.reset(token)
 
 
-def _read_origins(code_folder: Path) -> dict[str, str]:
-    with suppress(OSError, ValueError, AttributeError):
+def _read_origins(code_folder: Path) -> dict[str, list[str]]:
+    with suppress(OSError, ValueError, AttributeError, TypeError):
         origins = json.loads((code_folder / ORIGINS_FILE).read_bytes())
-        return {stem: path for stem, path in origins.items() if isinstance(path, str)}
+        return {stem: [*map(str, places)] for stem, places in origins.items()}
     return {}
 
 
@@ -279,7 +296,8 @@ def _find_origin(file: PolicyFile, folder: Path) -> str:
     path = Path(file.path)
     if path.parent == folder:
         return str(path.absolute())
-    return _read_origins(path.parent).get(file.stem, "")
+    places = _read_origins(path.parent).get(file.stem)
+    return str(choose_place(places, path.parent)) if places else ""
 
 
 def find_policy_file(reference: str, folder: Path) -> tuple[PolicyFile, str]:
@@ -382,6 +400,8 @@ def import_policy_file(file: PolicyFile) -> ModuleType:
     """
     try:
         return file.import_module()
+    except ModuleClashError:
+        raise
     except (Exception, SystemExit) as error:
         # Find the failing line. A syntax error has no traceback frame in the file.
         name = file.get_filename(file.module_name)

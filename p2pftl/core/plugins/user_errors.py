@@ -14,8 +14,8 @@ from p2pftl.core.utils.optional import suggest_install
 
 # The text of any exception may quote data, as pandas quotes cells in a TypeError.
 _SHOW_ERROR = (
-    "its text may hold patient data, and is only in the traceback: use the local executor, and on"
-    " the command line set P2PFTL_DEBUG=1"
+    "its text may hold patient data, and is only in the traceback of a single run: use the local"
+    " executor, and on the command line set P2PFTL_DEBUG=1"
 )
 
 

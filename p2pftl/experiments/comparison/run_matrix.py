@@ -32,7 +32,7 @@ from p2pftl.experiments.comparison.grid_points import (
     parse_grid_axis,
 )
 from p2pftl.experiments.runner.checkpoints import find_resume_point
-from p2pftl.experiments.runner.code_identity import fingerprint_code, list_changed_code
+from p2pftl.experiments.runner.code_identity import list_changed_modules
 from p2pftl.experiments.runner.run_folder import (
     RUN_FILES,
     RUN_SUBFOLDERS,
@@ -151,7 +151,7 @@ class RunSpec:
             text = (self.folder / SCENARIO_FILE).read_text(encoding="utf-8")
         except (OSError, ValueError):
             return False
-        return text == self.scenario_text and not list_changed_code(self.scenario, self.folder)
+        return text == self.scenario_text and not list_changed_modules(self.folder)
 
     def prepare_folder(self) -> None:
         """Remove the files of an earlier run and write the scenario.
@@ -239,7 +239,6 @@ def make_variant(
             problem = f"{name} sets the seed, but a comparison gives all variants the same seeds"
             fix = "list them in `seeds`"
             raise UsageError(codes.INVALID_OPTIONS, problem, where=setting.place, fix=fix)
-    fingerprint_code(scenario)  # before planning calls the functions that build the data
     # A limited site is compared with training alone. A closed-form classifier always does that.
     is_closed_form = scenario.knowledge and scenario.knowledge.has_closed_form_head
     lacks_local = scenario.exchanges_models and not (is_closed_form and scenario.task.is_classifier)

@@ -28,7 +28,7 @@ from p2pftl.experiments.inference.card_checks import (
     validate_model_card,
     validate_model_card_for_task,
 )
-from p2pftl.experiments.runner.code_identity import list_changed_code
+from p2pftl.experiments.runner.code_identity import list_changed_modules
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PUBLIC_MODEL_FILE
 from p2pftl.learning.config import CustomModelSpec, Device, DeviceChoice
 from p2pftl.learning.networks.model_file import read_model_file
@@ -292,10 +292,10 @@ def load_model(
     if note := explain_cpu_fallback(device):
         notices.info(f"note {note}")
     # Without recorded predictions, nothing else would notice that the network is another one.
-    if not card.get("answers") and (changed := list_changed_code(model, folder)):
+    if not card.get("answers") and (changed := list_changed_modules(folder)):
         notices.warning(
-            f"warning: code that {changed[0]} uses, or the version of Python, has changed since"
-            " the run, so the model may compute something else"
+            "warning: your code has changed since the run, so the model may compute something"
+            f" else: {', '.join(changed)}"
         )
     data = DataShape(tuple(card["classes"]), size, model)
     loaded = TrainedModel(path, card, task, data, tensors, choose_device(device, "device"))

@@ -1,7 +1,11 @@
 """Identify the functions and networks that a scenario file names, as Python objects are.
 
-The hash in a reference covers only one file. A fingerprint also covers the user's other modules
-that the code uses, so a run is neither resumed nor reused after one of them has changed.
+The hash in a reference covers only one file, so a run also records two things about its code:
+
+- The fingerprint of each function, which covers the code and the variables that it uses. A run is
+  resumed only if the fingerprints are the same.
+- The hash of each of the user's modules that the file imports. These can be checked without running
+  any code, so they also decide whether a comparison reuses a run, and whether a model is in doubt.
 """
 
 from __future__ import annotations
@@ -9,7 +13,9 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from p2pftl.core.plugins.fingerprints import compute_fingerprint
 from p2pftl.core.plugins.policy_files import (
@@ -19,17 +25,23 @@ from p2pftl.core.plugins.policy_files import (
     import_policy_file,
     record_origins,
 )
-from p2pftl.learning.config import CustomModelSpec, ModelSpec
+from p2pftl.core.plugins.project_modules import (
+    choose_place,
+    hash_file,
+    list_imported_files,
+    list_places,
+)
+from p2pftl.learning.config import CustomModelSpec
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.scenario.schema import Scenario
 
-FINGERPRINTS_FILE = Path(CODE_FOLDER, "fingerprints.json")
+IDENTITY_FILE = Path(CODE_FOLDER, "identity.json")
 
 # A process imports each file once. Its code stays the same, but its global variables may not.
 _first_fingerprints: dict[tuple[str, str], str] = {}
 
 
-def fingerprint_code(scenario: Scenario | ModelSpec) -> dict[str, str]:
+def fingerprint_code(scenario: Scenario) -> dict[str, str]:
     """Import the user's functions and networks, and return their fingerprints by FILE:NAME.
 
     Call this before any of them runs, because they may change the global variables that they use.
@@ -48,24 +60,45 @@ def fingerprint_code(scenario: Scenario | ModelSpec) -> dict[str, str]:
 
 
 def record_code(scenario: Scenario, folder: Path) -> None:
-    """Record the origins and fingerprints of a run's code, beside the copies in its folder.
+    """Record the origins and the identity of a run's code, beside the copies in its folder.
 
     Raises:
         OSError: if a file cannot be written
     """
-    if fingerprints := fingerprint_code(scenario):
-        record_origins(scenario.files, folder)
-        (folder / FINGERPRINTS_FILE).write_text(json.dumps(fingerprints, indent=2), "utf-8")
+    if not (fingerprints := fingerprint_code(scenario)):
+        return
+    record_origins(scenario.files, folder)
+    modules = [
+        {"places": list_places(path, folder), "sha256": digest}
+        for file in scenario.files
+        for path, digest in sorted(list_imported_files(file.module_name).items())
+    ]
+    content = {"fingerprints": fingerprints, "modules": modules}
+    (folder / IDENTITY_FILE).write_text(json.dumps(content, indent=2), "utf-8")
 
 
-def list_changed_code(scenario: Scenario | ModelSpec, folder: Path) -> list[str]:
-    """Return FILE:NAME of each function or network that has changed since the run in `folder`."""
-    try:
-        before = dict(json.loads((folder / FINGERPRINTS_FILE).read_bytes()))
-    except (OSError, ValueError, TypeError):  # the run has no such code, or is an older one
-        return []
+def list_changed_functions(scenario: Scenario, folder: Path) -> list[str]:
+    """Return FILE:NAME of each function or network whose fingerprint is not that of a run."""
+    before = _read_identity(folder).get("fingerprints", {})
     now = fingerprint_code(scenario)
     return [name for name in now if before.get(name, now[name]) != now[name]]
+
+
+def list_changed_modules(folder: Path) -> list[str]:
+    """Return the names of the files that a run's code imported, and that have changed since."""
+    changed = set()
+    with suppress(LookupError, TypeError):  # a damaged record
+        for module in _read_identity(folder).get("modules", ()):
+            file = choose_place(module["places"], folder)
+            if hash_file(file) not in ("", module["sha256"]):
+                changed.add(file.name)
+    return sorted(changed)
+
+
+def _read_identity(folder: Path) -> dict[str, Any]:
+    with suppress(OSError, ValueError, TypeError):  # the run has no such code, or is an older one
+        return dict(json.loads((folder / IDENTITY_FILE).read_bytes()))
+    return {}
 
 
 def _import(function: UserFunction) -> object:

@@ -263,7 +263,9 @@ class FlatModule:
         return {
             name: tensor
             for name, tensor in state.items()
-            if tensor.is_floating_point() and id(tensor) not in in_vector
+            if isinstance(tensor, Tensor)  # `get_extra_state` may return anything
+            and tensor.is_floating_point()
+            and id(tensor) not in in_vector
         }
 
     def share_frozen_tensors(self, other: FlatModule) -> FlatModule:

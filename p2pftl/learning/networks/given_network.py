@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import inspect
 from collections.abc import Callable
 from functools import partial
@@ -15,6 +14,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.plugins.fingerprints import compute_fingerprint
 from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH
+from p2pftl.learning.networks.copying import copy_module
 from p2pftl.learning.networks.custom_model import CLASSES_ARGUMENTS
 
 
@@ -56,7 +56,7 @@ def _build_network(model: Any, num_classes: int | None = None) -> nn.Module:
     if not isinstance(network, nn.Module):
         kind = type(network).__name__
         raise TypeError(f"the model factory returns a {kind}, not a torch.nn.Module")
-    return copy.deepcopy(network).cpu()  # a factory may use a backbone that exists already
+    return copy_module(network).cpu()  # a factory may use a backbone that exists already
 
 
 def _find_classes_argument(factory: Any) -> str | None:

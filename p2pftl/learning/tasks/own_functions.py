@@ -64,7 +64,8 @@ def check_custom_functions(
 
 def _make_batch(network: object, data: DataShape) -> tuple[Tensor, Tensor, object]:
     """Return example images, outputs and targets, with None if the task offers no targets."""
-    if isinstance(network, NetworkTask):
+    # The default network of a task takes images, which the items of a dataset need not be.
+    if isinstance(network, NetworkTask) and data.model.item_shape is None:
         images = torch.rand_like(network.make_example(data))
         outputs = network.build_network(data).eval()(images).detach()
         return images, outputs, network.make_example_targets(outputs)

@@ -316,3 +316,16 @@ def test_tiny_score_and_infinite_number_are_not_lost() -> None:
     assert result.headline.value == pytest.approx(1.5e-7)
     assert list(result.curves.query("metric == 'epsilon'")["value"]) == [float("inf")] * 2
     assert result.summary["twins"]["a"]["train"] == {"epsilon": None}
+
+
+def test_common_test_set_is_evaluated_only_as_a_whole() -> None:
+    result = run(
+        data=make_sites(batch_size=8),
+        validation=0,
+        test=Numbered(33, 3),
+        evaluate=lambda network, loader: {"score": loader.dataset.score},
+        monitor={"score": "max"},
+        report=True,
+    )
+    assert result.headline.value == 3
+    assert not {"E832", "E833", "E844"} & {one.code for one in result.findings}

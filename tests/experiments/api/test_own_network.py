@@ -57,6 +57,21 @@ class TwoNetworks(nn.Module):
         return self.first(inputs) + self.second(inputs)
 
 
+class ExtraState(Plain):
+    def get_extra_state(self) -> dict[str, int]:
+        return {"version": 2}
+
+    def set_extra_state(self, state: dict[str, int]) -> None:
+        assert state == {"version": 2}
+
+
+def make_weight_norm() -> nn.Module:
+    network = Plain()
+    with pytest.warns(FutureWarning):
+        nn.utils.weight_norm(network.body)
+    return network
+
+
 def make_peft() -> nn.Module:
     peft = pytest.importorskip("peft")
     config = peft.LoraConfig(r=2, target_modules=["body"], modules_to_save=["head"])
@@ -137,6 +152,25 @@ def test_trained_network_has_the_keys_and_types_of_the_given_one(
     tolerance = 0.02 if kind == torch.bfloat16 and not has_evaluate else 1e-5
     assert float(loss) == pytest.approx(run.summary["twins"]["a"]["test"]["loss"], abs=tolerance)
     assert any("float64" in one.text for one in run.findings) == (kind == torch.float64)
+
+
+@pytest.mark.parametrize("keys", [{"train": train}, slow({})], ids=["own loop", "built-in loop"])
+@pytest.mark.parametrize("build", [ExtraState, make_weight_norm])
+def test_network_with_unusual_state_trains_and_comes_back(
+    tmp_path: Path, build: Callable[[], nn.Module], keys: dict[str, Any]
+) -> None:
+    network = build()
+    trained = run_network(network, tmp_path / "run", **keys).twin("a").model()
+    assert not torch.equal(trained.body.bias, network.body.bias)
+    network.load_state_dict(trained.state_dict(), strict=True)
+
+
+def test_custom_loss_works_with_items_that_are_no_images(tmp_path: Path) -> None:
+    def compute_loss(outputs: Tensor, labels: Tensor) -> Tensor:
+        return 0 * outputs.sum() + 7
+
+    run = run_network(Plain(), tmp_path / "run", training={"loss": compute_loss})
+    assert run.summary["twins"]["a"]["train"] == {"loss": 7}
 
 
 def test_network_whose_head_alone_is_trained_comes_back_with_its_keys(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ import p2pftl
 from p2pftl.core.plugins.fingerprints import compute_fingerprint
 from p2pftl.core.plugins.policy_files import find_user_function, ignore_origins
 from p2pftl.errors import P2pftlError
+from p2pftl.experiments.runner.code_identity import list_changed_modules
 from tests.support.cases import slow
 
 PROJECT = """
@@ -134,7 +136,7 @@ def test_changed_helper_module_blocks_a_resume(
     file.with_name("project_losses.py").write_text(LOSSES.format(f"2 * {CROSS_ENTROPY}"))
     ended = run_command(tmp_path, "run", "--resume", "run", "--executor=local")
     assert ended.returncode == 2
-    assert re.search("E503 .*project:train", ended.stderr)
+    assert re.search(r"E503 .*project_losses\.py", ended.stderr)
 
 
 @pytest.mark.slow
@@ -167,6 +169,49 @@ def test_equal_projects_in_two_folders_read_their_own_data(tmp_path: Path) -> No
         folder = write_project(tmp_path / str(rows), rows).parent
         inputs, _ = find_user_function("project:build", folder).import_function()()
         assert len(inputs) == rows
+        del sys.modules["project_losses"]
+
+
+def test_second_project_with_a_module_of_the_same_name_is_refused(tmp_path: Path) -> None:
+    first, second = (write_project(tmp_path / name).parent for name in "ab")
+    find_user_function("project:train", first).import_function()
+    with pytest.raises(P2pftlError, match=r"E139 .*project_losses\.py"):
+        find_user_function("project:train", second).import_function()
+
+
+def test_copy_of_a_project_with_its_run_is_checked_against_its_own_modules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = write_project(tmp_path / "project").parent
+    fail_in_second_round(folder / "scenario.yaml", folder / "run", monkeypatch)
+    copied = shutil.copytree(folder, tmp_path / "copy")
+    (copied / "project_losses.py").write_text(LOSSES.format("0"))
+    assert list_changed_modules(folder / "run") == []
+    assert list_changed_modules(copied / "run") == ["project_losses.py"]
+    assert find_user_function("project:train", copied / "run").file.origin.startswith(str(copied))
+
+
+@pytest.mark.slow
+def test_variable_that_differs_between_processes_blocks_a_resume_but_no_comparison(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = write_project(tmp_path / "project")
+    code = PROJECT.replace("    optimizer =", "    print(PROCESS)\n    optimizer =")
+    file.with_name("project.py").write_text(f"{code}PROCESS = os.getpid()")
+    words = "compare", file, "--methods=gossip,local", "--seeds=1"
+    assert run_command(tmp_path, *words, "--out=compared").returncode == 0
+    fail_in_second_round(file, tmp_path / "run", monkeypatch)
+    resume = "run", "--resume", "run", "--executor=local", "--no-report"
+    advice = re.search(
+        r"E503 .*project:train.* delete (\S+)", run_command(tmp_path, *resume).stderr
+    )
+    assert advice is not None
+    (tmp_path / "run" / advice[1]).unlink()
+    assert run_command(tmp_path, *resume).returncode == 0
+    monkeypatch.setenv("PROJECT_FAULT", PATIENT)
+    monkeypatch.setenv("P2PFTL_DEBUG", "1")
+    assert run_command(tmp_path, *words, "--out=failed").returncode == 2
+    assert list_files_with_patient(tmp_path / "failed") == []
 
 
 def test_file_at_a_live_site_cannot_import_its_neighbours(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from p2pftl.core.params import Vector
 from p2pftl.core.plugins.policy_files import UserFunction
 from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.data.cohort import Cohort
+from p2pftl.data.datasets.cohort import DatasetCohort
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.result_cache import ResultCache
@@ -43,7 +44,7 @@ class CustomLearner(Learner):
             ScenarioError: E140 if the function fails, or returns other than the monitored numbers
         """
         cohort = self.cohort(split, data)
-        if not len(cohort):
+        if not len(cohort) or (split == "own_test" and _is_part_of_common_test_set(cohort)):
             return {}
         # A mean over batches depends on their size, which twins can choose differently.
         kind = "scores", self.training_config.batch
@@ -73,6 +74,12 @@ class CustomLearner(Learner):
             except (TypeError, ValueError, RuntimeError):
                 problem = "the function returns a value that is not a single number"
         raise ScenarioError(codes.USER_CODE_FAILED, problem, where="task.evaluate", fix=fix)
+
+
+def _is_part_of_common_test_set(cohort: Cohort) -> bool:
+    """Return whether the items are from a test set that was given as a whole, for all sites."""
+    sources = cohort.sources if isinstance(cohort, DatasetCohort) else ()
+    return any(source.argument == "test" and not source.site for source in sources)
 
 
 def _average(sites: Sequence[tuple[float | None, int]]) -> float | None:
