@@ -158,6 +158,8 @@ def _check_constants(model: FlatModule, network: nn.Module) -> None:
         if not torch.equal(state[name].to(constant), constant):
             problem = f"the function changes {name}, which is frozen, so the change would be lost"
             fix = "build it with requires_grad=True, and use a transfer policy that trains it"
+            if name in dict(network.named_buffers()):
+                fix = "twins share all buffers with your own `evaluate` and transfer: full"
             raise ScenarioError(codes.USER_CODE_FAILED, problem, where=FUNCTION_KEY, fix=fix)
 
 
