@@ -10,7 +10,6 @@ import numpy as np
 
 from p2pftl.core.events.facts import PredictedCost
 from p2pftl.core.params import ParameterLayout, count_elements
-from p2pftl.data.datasets.catalogue import DatasetSample
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.cached_backbone import find_cached_backbone
 from p2pftl.learning.distillation.extension import has_extra_parameters, strip_extra_layout
@@ -309,7 +308,8 @@ def _find_backbone(
         federation.transfer.plan(round, layout).phase,
         scenario.training,
         images,
-        has_random_items=any(isinstance(one, DatasetSample) and one.is_random for one in first),
+        # Only a `DatasetSample` has this attribute. Importing that class would import torch.
+        has_random_items=any(getattr(one, "is_random", False) for one in first),
     )
     public_images = scenario.public_predictions.shape[0] if scenario.public_predictions else 0
     return replace(backbone, images=backbone.images + public_images)

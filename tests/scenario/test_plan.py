@@ -675,7 +675,6 @@ def test_network_partition_blocks_messages_until_healed(
     assert all(side[sender] == side[event.twin] for event in merged for sender in event.weights)
 
 
-@pytest.mark.slow
 def test_plan_builds_without_importing_torch_given_precomputed_model_info(tmp_path: Path) -> None:
     file = Path(__file__).parents[2] / "scenarios" / "quickstart.yaml"
     answers: list[Any] = []
