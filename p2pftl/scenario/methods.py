@@ -261,18 +261,19 @@ def _suits_method(key: str, value: object, old: Method, new: Method, is_overridd
     """Return whether a value that was stated for the method `old` also holds for `new`."""
     if key in _GOSSIP_ONLY_KEYS and not new.uses_gossip:
         return False
+    has_preset = get_value(new.presets, _split(key), _MISSING) is not _MISSING
+    if key == "transfer" and not has_preset:  # a condition of the experiment
+        return True
     before = old.get_policy(key)
     after = new.get_policy(key)
     if isinstance(value, dict) and "use" not in value:  # it configures the method's own policy
         return after not in _OFF and before in (after, *_OFF)
     stated = _name_policy(value)
-    if key not in _LAYOUT_KEYS and get_value(new.presets, _split(key), _MISSING) is _MISSING:
-        if key == "transfer":  # a condition of the experiment
-            return True
-    elif (stated in _OFF) != (after in _OFF):
-        return False
-    elif key in _DEFINING_KEYS and before != after:
-        return stated == after
+    if key in _LAYOUT_KEYS or has_preset:
+        if (stated in _OFF) != (after in _OFF):
+            return False
+        if key in _DEFINING_KEYS and before != after:
+            return stated == after
     return is_overridden or stated != before or stated == after
 
 

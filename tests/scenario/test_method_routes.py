@@ -77,7 +77,7 @@ def test_method_name_loads_same_scenario_by_every_route(tmp_path: Path, method: 
         "compare --grid": expand_grid(file, (), [f"method={method}"])[0].scenario,
     }
     texts = {
-        route: dump_scenario(pin_pretrained_model(replace(scenario, name="s")))
+        route: dump_scenario(pin_pretrained_model(replace(scenario, name="s", variants={})))
         for route, scenario in routes.items()
     }
     for route, text in texts.items():
@@ -183,3 +183,12 @@ def test_saved_scenario_gives_method_same_head(tmp_path: Path, method: str) -> N
     found = load_scenario(file, method=method)
     for key in ("knowledge", "transfer"):
         assert getattr(found, key) == getattr(expected, key), key
+
+
+@pytest.mark.parametrize("method", ["local", "fedavg", "gossip_universal"])
+def test_method_switch_keeps_stated_settings_of_inherited_transfer_policy(
+    tmp_path: Path, method: str
+) -> None:
+    file = write(tmp_path, method="universal", transfer={"blocks": 2})
+    switched = load_scenario(file, [f"method={method}"])
+    assert switched.transfer == load_scenario(file).transfer
