@@ -61,7 +61,8 @@ def play_round(twin: Any) -> None:
 def test_twin_with_stateful_algorithm_trains_same_model_after_crash_recovery(
     algorithm: str, tmp_path: Path
 ) -> None:
-    scenario = write_textbook_scenario(tmp_path, algorithm=algorithm)
+    method = "scaffold" if algorithm == "scaffold" else "fedavg"
+    scenario = write_textbook_scenario(tmp_path, algorithm=algorithm, method=method)
     original = build_twin(scenario)
     play_round(original)
     original.set_vector(original.vector * np.float32(0.9))  # as if merged with other models
@@ -235,6 +236,7 @@ def test_python_api_accepts_objects_as_settings_and_saves_them_in_run_config(
     crash = Crash("ct-02", 6.0, 0.5)
     p2pftl.run(
         scenario,
+        method="fedavgm",
         algorithm=ClassCounts(factor=2.0),
         cloud={"use": FedAvgM(momentum=0.5), "wait": 90, "deadline": 60},
         training=TrainingConfig(lr=0.01),

@@ -137,7 +137,7 @@ COMPLETE = {"use": "complete", "twins": 4}
 CASES: dict[str, tuple[dict[str, Any], Callable[..., list[Weights]]]] = {
     "scaffold": ({"method": "scaffold"}, run_scaffold),
     "scaffold without momentum": (
-        {"algorithm": "scaffold", "training": {"momentum": 0}},
+        {"method": "scaffold", "training": {"momentum": 0}},
         partial(run_scaffold, momentum=0),
     ),
     "fedprox": ({"method": "fedprox"}, run_fedprox),
