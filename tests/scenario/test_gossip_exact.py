@@ -84,7 +84,7 @@ def test_federated_lda_head_matches_centralised_head_after_late_join(
 ) -> None:
     keys: dict[str, Any] = {"transfer": "head", "knowledge": "lda", "rounds": 1}
     pooled = run_locally(write(tmp_path, method="pooled", **keys), out=tmp_path / "pooled")
-    join = {"kind": "join", "twin": "ct-02", "at": 3}
+    join = {"kind": "join", "twin": "ct-02", "at": 3, "unit": "rounds"}
     keys |= {"rounds": 12, "fine_tune": 1, "incidents": [join]}
     keys["pace"] = {"use": "synchronous", "deadline": 2}
     ran = run_locally(write(tmp_path, method="gossip_exact", **keys), out=tmp_path / "tree")

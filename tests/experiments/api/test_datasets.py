@@ -303,7 +303,7 @@ def test_unlike_networks_distil_from_a_public_dataset_of_other_items() -> None:
     scores = {}
     for method in ("fedmd", "local"):
         model = run_fedmd(method=method, public=public).twin("small").model()
-        assert isinstance(model[0], Recording)
+        assert isinstance(model, Recording)
         inputs, truth = make_rows(100, 2)
         scores[method] = (model(inputs).argmax(1) == truth).float().mean()
     assert scores["fedmd"] > scores["local"] + 0.15
