@@ -29,7 +29,7 @@ device: {}                   # behind each twin a simulated scanner: phantom eve
 
 incidents:
   - {kind: slow_link, link: [ct-01, ct-02], at: 0, until: 3, factor: 15}   # too slow for the first round
-  - {kind: outage, twin: ct-05, at: 0.1, until: 7}                         # before it has shared its statistics
+  - {kind: outage, twin: ct-05, at: 0.1, until: 6}                         # before it has shared its statistics
 
 local_baseline: true         # also run without any exchange, and report the difference
 transfer_baseline: true      # also run from random weights, and report the difference

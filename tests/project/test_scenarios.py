@@ -167,7 +167,6 @@ def test_quickstart_scenario_has_six_twins_baselines_and_network_faults() -> Non
     assert {("outage", "ct-05"), ("slow_link", "ct-01")} <= kinds
 
 
-@pytest.mark.slow
 def test_quickstart_twins_learn_from_more_sites_until_absent_twin_catches_up(
     tmp_path: Path,
 ) -> None:
@@ -180,7 +179,7 @@ def test_quickstart_twins_learn_from_more_sites_until_absent_twin_catches_up(
         "ct-01": [2, 5, 6],
         "ct-02": [3, 5, 6],
         "ct-03": [3, 5, 6],
-        "ct-04": [3, 6],  # farthest from the slow link, whose records arrive in its last round
+        "ct-04": [3, 5, 6],
         "ct-05": [1, 6],
         "ct-06": [2, 5, 6],
     }
