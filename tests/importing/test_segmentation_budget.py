@@ -67,6 +67,20 @@ def test_budget_is_spent_on_patches_that_cover_an_oblong_picture(
     assert count_patches(scenario) * math.prod(patch) == pytest.approx(1e7 * minutes, rel=0.1)
 
 
+@pytest.mark.parametrize(("small", "pixel"), [(8, 2), (1, 4.5)])
+@pytest.mark.slow
+def test_small_lesions_limit_the_spacing_unless_they_are_rare(
+    tmp_path: Path, small: int, pixel: float
+) -> None:
+    data = write_lesions(tmp_path / "data", 24, shape=(256, 256))
+    mask = np.zeros((256, 256), np.uint8)
+    mask[100:108, 100:108] = 1
+    for number in range(small):
+        save(data / f"masks/{number}.png", mask)
+    spacing = load_starter(data, minutes=0.073).data.source.spacing
+    assert spacing == pytest.approx((1, pixel, pixel), abs=0.01)
+
+
 def test_small_pictures_keep_their_pixels_whatever_the_budget(tmp_path: Path) -> None:
     scenario = load_starter(write_lesions(tmp_path / "data", shape=(12, 20)), minutes=100)
     assert scenario.data.source.spacing == (1, 1, 1)

@@ -50,6 +50,7 @@ MAX_DEFAULT_MINUTES = 10
 BASE_PATCH_PIXELS = 88**2  # for a budget of one minute; grows with the cube root of the budget
 MAX_PATCH = 512  # the limit of `task.patch`
 MIN_STRUCTURE_WIDTH = 4  # voxels
+THIN_SHARE = 0.1  # of a structure's cases may be thinner, so that stray marks decide nothing
 MIN_FEATURE_MAP = 4  # pixels along the shorter side, at the encoder's last level
 MAX_LEVELS = 5  # a ResNet has no more
 BASE_RATE = 0.08  # Adam's best rate falls as layers get wider, https://arxiv.org/abs/2203.03466
@@ -215,16 +216,22 @@ class _Rules:
 
     @cached_property
     def spacing(self) -> Choice:
-        """Coarsen the grid until a patch covers a slice, unless a structure would get too thin."""
+        """Coarsen the grid until a patch covers a slice, unless a structure would get too thin.
+
+        The thin cases set the limit, because a small lesion counts in the Dice as much as a large
+        one. A limit from the median would leave half of the lesions too thin.
+        """
         fitting = math.sqrt(np.delete(self.extent, self.slice_axis).prod() / self.affordable_pixels)
-        width = min(median(one.width for one in own) for own in self.structures.values())
+        width = min(
+            np.quantile([one.width for one in own], THIN_SHARE) for own in self.structures.values()
+        )
         side = min(fitting, width / MIN_STRUCTURE_WIDTH)
         is_coarser = side > self.original_spacing
         is_coarser[0] &= not self.has_single_slices
         spacing = np.where(is_coarser, side, self.original_spacing).round(2).clip(0.1, 50)
         origin = "coarser than the files, for context" if is_coarser.any() else "as in the files"
         unit = "pixels" if self.source.pictures else "mm"
-        reason = f"{origin}; the thinnest structure is about {width:.0f} {unit} wide"
+        reason = f"{origin}; thin structures are about {width:.0f} {unit} wide"
         return Choice(spacing.tolist(), reason)
 
     @cached_property
