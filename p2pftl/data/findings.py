@@ -12,6 +12,7 @@ from typing import Literal, TypeVar, get_args
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.core.findings import Level
 from p2pftl.data.faults import (
     Fault,
     format_fault_list,
@@ -23,6 +24,13 @@ Unit = Literal["lines", "files", "slices", "images", "volumes", "cases"]
 IMPORT_COMMAND = "`p2pftl import SCENARIO.yaml` (at a site, site.yaml)"
 _Result = TypeVar("_Result")
 _SET_ASIDE = "only CT slices of patients are read, not "
+_GRAVE_MARKS = (
+    codes.TOO_FEW_CLASSES,
+    codes.SCANNER_MISMATCH,
+    codes.IMPLAUSIBLE_HU,
+    codes.COLOUR_LOST,
+    "scores are optimistic",  # E305 and E306 also stand for harmless notes
+)
 
 
 @dataclass(frozen=True, order=True)
@@ -77,6 +85,11 @@ class CachedDataError:
         """Rebuild the original error with `where` as its location."""
         kind = NotASliceError if self.is_other_kind else DataError
         return kind(self.code, self.problem, where=where, fix=self.fix)
+
+
+def classify_note(note: str) -> Level:
+    """Return the level of a note on the data, which is the same in `new` and in a run."""
+    return Level.WARNING if any(mark in note for mark in _GRAVE_MARKS) else Level.NOTE
 
 
 def make_not_a_slice_error(kind: str, where: str) -> NotASliceError:

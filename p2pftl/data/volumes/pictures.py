@@ -30,7 +30,11 @@ PICTURE = "picture"
 MIN_SIDE = 8  # pixels
 _MIN_FLOAT_RANGE = 32  # z-scores stay below it, and would lose their contrast by rounding
 _CHANNELS = (1, 3)
-_MADE_GREY = SkipReason(codes.IMAGE_CONVERTED, "have colours, and are segmented in grey")
+_MADE_GREY = SkipReason(
+    codes.COLOUR_LOST,
+    "lose their colours, because they are segmented in grey; if colour shows the structures, train"
+    " on your own dataset (docs/how-to/own-project.md)",
+)
 
 
 class ArrayRow(NamedTuple):

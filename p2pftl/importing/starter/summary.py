@@ -10,6 +10,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count, join_names
 from p2pftl.data.cohort import Catalogue, DataSource, Sample, Shard
+from p2pftl.data.findings import classify_note
 from p2pftl.data.sources.boxes import BoxSample
 from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
 from p2pftl.data.sources.profiles import find_classes
@@ -114,7 +115,7 @@ def _describe_patients(data: ImportedData) -> str:
 
 
 def describe_omissions(data: ImportedData, notes: Sequence[str] = ()) -> Iterator[Line]:
-    """Yield the lines about what was left out, the unused tables, and the notes.
+    """Yield the lines about what was left out, the unused tables, the warnings and the notes.
 
     Args:
         notes: the notes of the data source
@@ -130,7 +131,7 @@ def describe_omissions(data: ImportedData, notes: Sequence[str] = ()) -> Iterato
     for text in texts:
         if not _OMISSION.search(text) and NO_PATIENTS_NAMED not in text:
             code, _, rest = text.partition(" ")
-            yield "note", f"{rest} ({code})"
+            yield classify_note(text).value, f"{rest} ({code})"
 
 
 def find_untested_classes(

@@ -18,6 +18,7 @@ from statistics import fmean
 from p2pftl.core import codes
 from p2pftl.core.findings import Finding, Level, read_findings, sort_findings
 from p2pftl.core.utils.terminal_text import format_count, join_names
+from p2pftl.data.findings import classify_note
 from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
 from p2pftl.reporting.results.chance import describe_chance_caveat, is_beyond_chance
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding, assess_site_confounding
@@ -43,10 +44,8 @@ Check = Callable[[Evidence], Iterable[Finding]]
 
 # At a site, the name of a twin stands before the code.
 _NOTE = re.compile(r"(?:(?P<twin>\S+: )?(?P<code>E\d{3}) )?(?P<text>.*)", re.DOTALL)
-_GRAVE_DATA_CODES = (codes.TOO_FEW_CLASSES, codes.SCANNER_MISMATCH, codes.IMPLAUSIBLE_HU)
 _STOPS = {"interrupted": "was interrupted", "failed": "failed"}
 _MEANS = ("weighted_mean", "push_sum")
-_LEAK = "scores are optimistic"  # E305 and E306 also stand for harmless notes
 
 
 def assess(run: Evidence, observed: Iterable[Finding] = ()) -> list[Finding]:
@@ -125,8 +124,7 @@ def _check_chance(run: Evidence) -> Iterator[Finding]:
 
 def _check_data_notes(run: Evidence) -> Iterator[Finding]:
     for note in run.state.data_notes:
-        is_grave = any(mark in note for mark in (*_GRAVE_DATA_CODES, _LEAK))
-        yield parse_note(note, codes.DATA_NOTE, Level.WARNING if is_grave else Level.NOTE)
+        yield parse_note(note, codes.DATA_NOTE, classify_note(note))
 
 
 def _has_untold_leak(run: Evidence) -> bool:

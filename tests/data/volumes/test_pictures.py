@@ -11,11 +11,14 @@ import pytest
 from PIL import Image
 
 from p2pftl.core.errors import DataError
+from p2pftl.core.findings import Level
+from p2pftl.data.findings import classify_note
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.picture_masks import read_picture_mask
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.starter.template import write_starter_scenario
+from p2pftl.scenario.load import load_scenario
 from tests.support.cases import slow
 from tests.support.data.imports import get_detail, import_source
 from tests.support.data.mask_pictures import (
@@ -234,6 +237,22 @@ def test_slices_of_a_patient_are_grouped_by_their_names(
     catalogue = replace(start_source(data), independent_patients=is_private).list_samples({}, 0)
     assert (catalogue.group, catalogue.objection) == ("patient", None)
     assert [one.patient for one in catalogue.samples] == [f"p{1 + k // 3:04d}" for k in range(24)]
+
+
+@pytest.mark.parametrize(("tint", "is_lost"), [((59, -30, 0), True), ((0, 0, 0), False)])
+def test_colour_that_is_lost_is_a_warning_that_names_the_guide(
+    tmp_path: Path, tint: tuple[int, ...], is_lost: bool
+) -> None:
+    data = write_pictures(tmp_path / "data")
+    for k in range(COUNT):
+        pixels = PIXELS[k, ..., None] // 2 + (MASKS[k, ..., None] > 0) * tint
+        save(data / f"images/{k}.png", pixels.astype(np.uint8))
+    starter = write_starter_scenario(str(tmp_path / "s"), data)
+    warned = get_detail(starter, "warning")
+    assert ("E355" in warned) == ("own-project.md" in warned) == is_lost
+    notes = load_scenario(starter.path).data.source.list_samples({}, 0).notes
+    levels = [classify_note(note) for note in notes if note.startswith("E355")]
+    assert levels == [Level.WARNING] * is_lost
 
 
 def test_transposed_mask_is_refused(tmp_path: Path) -> None:

@@ -72,6 +72,11 @@ def test_leak_is_one_warning_before_harmless_and_routine_notes(told: list[str]) 
     assert routine == "2 routine notes below"
 
 
+def test_lost_colour_is_a_warning_of_the_run() -> None:
+    findings = assess(Evidence(plan_run(f"{codes.COLOUR_LOST} 3 of 9 cases are grey")))
+    assert [finding.code for finding in findings if finding.is_grave] == [codes.COLOUR_LOST]
+
+
 def test_comparison_names_the_runs_of_a_finding_unless_all_have_it() -> None:
     common, own, first, second = (Finding("E820", Level.WARNING, text) for text in "abcd")
     runs = {"x": [[common, own]] * 3, "y": [[common, first], [common], [common, second]]}
