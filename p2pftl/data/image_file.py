@@ -26,6 +26,7 @@ from p2pftl.data.colour import (
 )
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import NotASliceError, SkipReason
+from p2pftl.data.image_faults import explain_unopened_image
 from p2pftl.data.near_copies import compute_signature
 from p2pftl.data.patients import hash_pixels
 from p2pftl.data.slice_geometry import SliceOrientation, fit_into_square
@@ -230,6 +231,8 @@ def read_image(path: Path, where: str, read: Callable[[Image.Image], _Result]) -
             raise
         except Exception:  # each decoder raises different exception types
             problem = "the image file is damaged or truncated"
+            if image.format == "TIFF":  # a missing codec shows only when the pixels are read
+                problem += ", or its compression is unsupported"
     fix = "export the image again, or set broken: skip"
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
 
@@ -245,7 +248,7 @@ def read_upright_size(path: Path, where: str) -> tuple[int, int]:
 
 
 def _identify_image(file: BinaryIO, where: str) -> Image.Image:
-    """Open an image with Pillow, or raise E330 for an unknown format or too many pixels."""
+    """Open an image with Pillow, or raise E330 with the reason why it cannot be opened."""
     problem = f"the image has more than {PIXEL_CAP >> 20} million pixels"
     fix = "scale the image down"
     try:
@@ -255,8 +258,7 @@ def _identify_image(file: BinaryIO, where: str) -> Image.Image:
     except Image.DecompressionBombError:
         pass
     except Exception:
-        problem = "the file is not an image of a known format"
-        fix = "allowed: " + ", ".join(sorted(FORMATS))
+        problem, fix = explain_unopened_image(file)
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
 
 
