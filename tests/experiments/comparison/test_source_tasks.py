@@ -133,12 +133,12 @@ def test_comparison_rejects_pretraining_on_target_data_before_running(tmp_path: 
     path = pair(
         tmp_path,
         stage={"data": base(tmp_path, "target")["data"]},
-        variants={"gossip": {"partners": "all"}},
+        variants={"gossip": {}},
     )
     result = CliRunner().invoke(
         app, ["compare", str(path), "--quiet", "--out", str(tmp_path / "out")]
     )
-    assert (result.exit_code, "E136" in result.stderr) == (2, True)
+    assert (result.exit_code, "E136" in result.stderr) == (2, True), result.stderr
     assert not (tmp_path / "out").exists()
 
 

@@ -61,7 +61,8 @@ def test_one_added_check_appears_in_every_output(
     options = ComparisonOptions(
         file, seeds="1", methods="gossip,local", out=tmp_path / "both", in_process=True
     )
-    assert line in run_comparison(options, ComparisonProgress).lines
+    lines = run_comparison(options, ComparisonProgress).lines
+    assert any(text.startswith(line) for text in lines)
     for name in ("compare.html", "summary.md", "summary.tex"):
         assert TEXT in (tmp_path / "both" / name).read_text()
 

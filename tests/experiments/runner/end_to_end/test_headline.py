@@ -44,7 +44,7 @@ def test_terminal_summary_report_api_and_comparison_show_same_main_score(tmp_pat
     table = write_sites(tmp_path, signal=9, flipped="west", patients=70)
     table.write_text("\n".join(table.read_text().splitlines()[:-14]))  # sites of unequal size
     settings = describe_scenario(table) | METHODS[method] | {"evaluate": {"threshold": 0.4}}
-    variants = {"alone": {"partners": "none"}, "together": {}}
+    variants = {"alone": {"method": "local"}, "together": {}}
     scenario = write_scenario(tmp_path, settings, variants=variants)
     ran = run_locally(scenario, "--set", "local_baseline=true", out=tmp_path / "run")
     auroc, accuracy = score_model_files(scenario, ran.folder / "models")
