@@ -36,14 +36,21 @@ Labels = Annotated[
         help="The table, COCO file or folder of boxes or masks to use.",
     ),
 ]
-Folders = Annotated[
-    Literal["class", "scanner/class", "class/patient", "scanner/class/patient", "patient/class"]
-    | None,
+Files = Annotated[
+    str | None,
     option(
-        metavar="LEVELS",
+        metavar="TEMPLATE",
         rich_help_panel=_PANEL,
-        help="Meaning of the subfolders: class, scanner/class, class/patient,"
-        " scanner/class/patient or patient/class.",
+        help="Paths of the inputs, with {id}, {label}, {patient}, {site}, {split} and *, such as"
+        " '{split}/{label}/{patient}_{id}.png'.",
+    ),
+]
+Masks = Annotated[
+    str | None,
+    option(
+        metavar="TEMPLATE",
+        rich_help_panel=_PANEL,
+        help="Paths of the masks, with the fields of --files, such as 'masks/{id}.png'.",
     ),
 ]
 FileColumn = Annotated[
@@ -58,18 +65,15 @@ LabelColumn = Annotated[
     ),
 ]
 PatientColumn = Annotated[
-    str | None, option(metavar="NAME", rich_help_panel=_PANEL, help="Column of the patients.")
+    str | None,
+    option(
+        metavar="NAMES",
+        rich_help_panel=_PANEL,
+        help="Column of the patients. With 'site,patient', each site counts its own.",
+    ),
 ]
 SiteColumn = Annotated[
     str | None, option(metavar="NAME", rich_help_panel=_PANEL, help="Column of the sites.")
-]
-PatientPattern = Annotated[
-    str | None,
-    option(
-        metavar="REGEX",
-        rich_help_panel=_PANEL,
-        help="Finds the patient in each path, such as 'pat\\d+'. '.+' makes each file a patient.",
-    ),
 ]
 
 
@@ -86,12 +90,12 @@ def new(
     ] = None,
     task: Task = None,
     labels: Labels = None,
-    folders: Folders = None,
+    files: Files = None,
+    masks: Masks = None,
     file_column: FileColumn = None,
     label_column: LabelColumn = None,
     patient_column: PatientColumn = None,
     site_column: SiteColumn = None,
-    patient_pattern: PatientPattern = None,
     classes: Annotated[
         str | None,
         option(
@@ -125,6 +129,8 @@ def new(
     path = starter.path
     if starter.found:
         print_text(f"found {starter.found}")
+    for topic, text in starter.layout:  # unbroken, so that an option can be copied
+        print_text(f"  {topic}".ljust(_TOPIC_WIDTH) + text)
     _print_details(starter.details)
     print_fault_list(starter.fault_list)
     print_text(f"wrote {join_names(filter(None, (path, starter.table, starter.contact_sheet)))}")
@@ -147,23 +153,35 @@ def import_files(
     file: Annotated[Path, argument(metavar="FILE", help="A scenario, or a site's site.yaml.")],
     task: Task = None,
     labels: Labels = None,
-    folders: Folders = None,
+    files: Files = None,
+    masks: Masks = None,
     file_column: FileColumn = None,
     label_column: LabelColumn = None,
     patient_column: PatientColumn = None,
     site_column: SiteColumn = None,
-    patient_pattern: PatientPattern = None,
+    keep: Annotated[
+        bool | None,
+        typer.Option(
+            "--keep/--replace",
+            help="If you have edited the table and its sources have changed: keep your rows, or"
+            " write the table anew.",
+            show_default=False,
+        ),
+    ] = None,
 ) -> int:
-    """Add new files to the table of a scenario's cases, or write that table. Your edits stay."""
+    """Bring the table of a scenario's cases up to date with its data, or write that table."""
     from p2pftl.importing.starter.summary import describe_update
     from p2pftl.importing.update import import_data
 
     options = _read_options(context)
-    for update in import_data(file, options):
-        print_text(f"added {format_count(len(update.added), 'case')} to {update.case_file}")
-        _print_details(describe_update(update.data, update.added))
-        if update.changed_rows:
-            print_text(f"changed {format_count(update.changed_rows, 'row')} of {update.case_file}")
+    choices: dict[bool | None, Literal["keep", "replace"]] = {True: "keep", False: "replace"}
+    for update in import_data(file, options, choices.get(keep)):
+        change = update.change
+        print_text(f"added {format_count(len(change.added), 'case')} to {update.case_file}")
+        _print_details(describe_update(update.data, change.added))
+        for verb, count in (("changed", change.changed), ("removed", change.removed)):
+            if count:
+                print_text(f"{verb} {format_count(count, 'row')} of {update.case_file}")
         if update.changed_keys:
             print_text(f"changed {join_names(update.changed_keys)} in {file}")
     return 0

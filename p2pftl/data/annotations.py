@@ -46,7 +46,8 @@ class AnnotatedImage:
         size: width and height that the annotation states, or None
         is_relative: whether the edges are fractions of the image's sides instead of pixels
         patient, site, scanner, split: "" if unknown
-        original: see `ManifestRow`
+        split_group: see `ManifestRow`
+        is_excluded: whether the user has marked the image to be left out
         error: the reason why the annotation cannot be used, or None
     """
 
@@ -59,7 +60,8 @@ class AnnotatedImage:
     site: str = ""
     scanner: str = ""
     split: str = ""
-    original: str = ""
+    split_group: str = ""
+    is_excluded: bool = False
     error: DataError | None = None
 
     def select_categories(self, names: Sequence[str]) -> AnnotatedImage:

@@ -6,7 +6,6 @@ import math
 import re
 from collections.abc import Iterable
 from contextlib import suppress
-from decimal import Decimal
 
 # "None" and "-" are not included, because both are common names of a negative class.
 _MISSING = frozenset(
@@ -28,12 +27,23 @@ _MISSING = frozenset(
 )
 _TRUTH_VALUES = {"true": "1", "false": "0", "wahr": "1", "falsch": "0"}
 _WHOLE_NUMBER = re.compile(r"(-?[0-9]+)([.,]0{1,2})?")  # 1.000 may mean a thousand
-_SCIENTIFIC = re.compile(r"[1-9](\.[0-9]+)?[eE]\+[0-9]{2}")  # R writes 100000 as 1e+05
+_SCIENTIFIC = re.compile(r"(.*/)?[0-9]([.,][0-9]+)?[eE]\+[0-9]+")  # also in north/2E+11
+_NOT_EXCLUDED = ("", "0", "no")
 
 
 def is_missing(cell: str) -> bool:
     """Return whether a cell is empty or holds a missing-value marker such as NA or NaN."""
     return cell.lower() in _MISSING
+
+
+def is_rounded_id(cell: str) -> bool:
+    """Return whether an id is in scientific notation, as a spreadsheet saves a long number."""
+    return bool(_SCIENTIFIC.fullmatch(cell))
+
+
+def is_excluded(cell: str) -> bool:
+    """Return whether a cell of the column `exclude` has any text but 0, no or false."""
+    return normalize_category(cell) not in _NOT_EXCLUDED
 
 
 def strip_zero_decimals(cell: str) -> str | None:
@@ -42,8 +52,6 @@ def strip_zero_decimals(cell: str) -> str | None:
     Returns:
         The digits, or None if the cell holds any other text.
     """
-    if _SCIENTIFIC.fullmatch(cell):
-        cell = f"{Decimal(cell):f}"
     found = _WHOLE_NUMBER.fullmatch(cell)
     return found[1] if found else None
 

@@ -24,9 +24,10 @@ from p2pftl.data.annotations import (
     parse_image_size,
     read_annotation_bytes,
 )
+from p2pftl.data.cells import is_excluded
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.grouping import group_by
-from p2pftl.data.manifest import JSON_CAP, parse_split
+from p2pftl.data.manifest import JSON_CAP, get_split_group, parse_split
 
 _PARSE_ERRORS = (KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError)
 BBOX_FIX = "write bbox as [left, top, width, height] in pixels"
@@ -124,7 +125,8 @@ def _parse_image(
             patient=_parse_text(entry.get("patient")),
             site=_parse_text(entry.get("site")),
             scanner=_parse_text(entry.get("scanner")),
-            original=_parse_text(entry.get("original")),
+            split_group=_parse_text(get_split_group(entry)),
+            is_excluded=is_excluded(_parse_text(entry.get("exclude"))),
             split=parse_split(_parse_text(entry.get("split")), where),
         )
     except DataError as invalid_split:

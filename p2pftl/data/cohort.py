@@ -564,6 +564,7 @@ class SiteSource(DataSource):
         independent_patients: whether each patient is cleaned alone, as differential privacy
             requires. See `data.sources.by_patient`.
         refuses_undeclared_classes: whether an undeclared class is an error even with `broken: skip`
+        needs_current_table: whether an imported table whose sources have changed is an error
         cache_folder: cache folder, "" for the default from `get_cache_folder`, or None to disable
             caching
         columns: the covariate and subgroup columns to read from the manifest
@@ -577,6 +578,9 @@ class SiteSource(DataSource):
     )
     refuses_undeclared_classes: bool = field(
         default=False, kw_only=True, repr=False, metadata={"key": False}
+    )
+    needs_current_table: bool = field(
+        default=True, kw_only=True, repr=False, compare=False, metadata={"key": False}
     )
     cache_folder: str | None = field(
         default="", kw_only=True, repr=False, compare=False, metadata={"key": False}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -14,6 +14,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_files_and_zip_members
 from p2pftl.data.cells import (
+    is_excluded,
     normalize_category,
     parse_numbers,
     parse_value,
@@ -46,6 +47,7 @@ ORIGIN_COLUMNS = ("patient", "site", "scanner", "split")
 NOT_IN_TABLE = SkipReason(
     codes.INVALID_LABEL, "left out: no line of the table names them; p2pftl import adds new files"
 )
+EXCLUDED = SkipReason(codes.INVALID_MANIFEST, "left out: marked in the column exclude")
 
 
 @dataclass(frozen=True)
@@ -61,7 +63,8 @@ class ManifestRow:
         bag: normalised value of the column `study` or `series`, or "" if the table has neither
         issuer: value of the column IssuerOfPatientID, or "" if the table has no such column
         covariates, subgroups: see `Sample`
-        original: the image of which the file is an augmented copy, or ""
+        split_group: files with the same value stay together in a split if no patients are named.
+            A group is no patient, and differential privacy ignores it.
     """
 
     where: str
@@ -79,7 +82,7 @@ class ManifestRow:
     site: str = ""
     covariates: tuple[float, ...] = field(default=(), repr=False)
     subgroups: tuple[str, ...] = field(default=(), repr=False)
-    original: str = field(default="", repr=False)
+    split_group: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True)
@@ -90,7 +93,7 @@ class Manifest:
         findings: warnings about the table
         id_field: the SliceHeader field that the row ids refer to, or "" if the rows name files
         bag_column: the column that `ManifestRow.bag` comes from, if any
-        left_out: the files and folders of the lines that were left out as faulty
+        left_out: the files and folders of the lines that are excluded, or left out as faulty
     """
 
     rows: tuple[ManifestRow, ...]
@@ -100,7 +103,7 @@ class Manifest:
     left_out: frozenset[Path] = field(default=frozenset(), repr=False)
 
     def is_left_out(self, file: Path) -> bool:
-        """Return whether a faulty line names a file or one of its parent folders."""
+        """Return whether a faulty or excluded line names a file or one of its parent folders."""
         return bool(self.left_out) and not self.left_out.isdisjoint((file, *file.parents))
 
 
@@ -187,6 +190,9 @@ def parse_manifest(
                 file = resolve_cell_path(cells[key], folder, where)
                 files.add(file)
                 claims.append(ManifestRow(where, file, "", cells.get("patient", "")))
+            if is_excluded(cells.get("exclude", "")):
+                collector.reasons["lines"].append(EXCLUDED)
+                continue
             cells = cells | {name: read_cell(table, cells, name) for name in columns}
             row = _parse_manifest_row(cells, where, file or folder, columns, key)
             if has_labels and not (row.label or targets):
@@ -217,7 +223,7 @@ def parse_manifest(
 def is_reserved_column(name: str) -> bool:
     """Return whether a column holds the label or the split, or names a patient or an image."""
     plain = simplify_column_name(name)
-    reserved = ("label", "split", "patientname", *BAG_COLUMNS, *ID_COLUMNS)
+    reserved = ("label", "split", "splitgroup", "exclude", "patientname", *BAG_COLUMNS, *ID_COLUMNS)
     return plain in reserved or is_alias(name, "patient") or is_alias(name, "file")
 
 
@@ -346,6 +352,11 @@ def read_json(path: Path, where: str, code: str) -> Any:
     raise problem  # outside `except`, so that no file name is chained to it
 
 
+def get_split_group(cells: Mapping[str, Any]) -> Any:
+    """Return the cell `split_group`, which tables of version 0.6 call `original`, or ""."""
+    return cells.get("split_group") or cells.get("original") or ""
+
+
 def parse_split(cell: str, where: str) -> str:
     """Return "train", "val", "test" or "" for a cell of the column `split`.
 
@@ -413,7 +424,7 @@ def _parse_manifest_row(
         kernel=cells.get("kernel", "")[:TEXT_CAP],
         slice_mm=max([0.0, *parse_numbers([cells.get("slice_mm", "").replace(",", ".")])]),
         site=cells.get("site", "")[:TEXT_CAP],
-        original=cells.get("original", ""),
+        split_group=get_split_group(cells),
     )
 
 

@@ -334,6 +334,8 @@ def load_twin_data(
     source = scenario.data.source
     if not may_refuse and hasattr(source, "broken"):
         source = replace(source, broken="skip")  # type: ignore[type-var]
+    if not may_refuse and isinstance(source, SiteSource):  # a withdrawal must always work
+        source = replace(source, needs_current_table=False)
     catalogue = _list_folder(source, scenario.seed, site, name, purpose)
     if needs_patient_ids(site, name, scenario):
         catalogue = drop_unidentified_studies(catalogue, name)

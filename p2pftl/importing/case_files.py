@@ -1,34 +1,61 @@
-"""Write imported cases as one CSV table or COCO file, or add new cases to such a file."""
+"""Write imported cases as one CSV table or COCO file, and bring such a file up to date.
+
+An update infers no intent. The digests in the record tell which of these states holds:
+
+- The table is as it was written. It is written anew.
+- The user has edited the table, and the sources still give its rows. New rows are appended.
+- The user has edited the table, and the sources have changed. The user chooses between the two.
+"""
 
 from __future__ import annotations
 
 import csv
+import hashlib
 import io
 import json
 import os
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
-from p2pftl.data.archives import find_archive
-from p2pftl.data.cells import normalize_category
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.coco_file import read_coco_file
 from p2pftl.data.columns import read_cell
-from p2pftl.data.findings import DataWarning
-from p2pftl.data.grouping import take_most_common
-from p2pftl.data.import_record import get_record_path, is_imported, read_import_record
+from p2pftl.data.grouping import group_by
+from p2pftl.data.import_record import (
+    ImportRecord,
+    get_record_path,
+    hash_file,
+    hash_sources,
+    is_imported,
+    read_import_record,
+)
 from p2pftl.data.manifest import ORIGIN_COLUMNS, read_json
-from p2pftl.data.tables import read_table
+from p2pftl.data.path_names import normalise_path
+from p2pftl.data.tables import clean_cell, read_table
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell
 from p2pftl.importing.options import ImportOptions
 
 PRIVATE_MODE = 0o600  # paths and cells can identify patients
 _ALWAYS_WRITTEN = ("patient", "site", "split")  # even if empty, for the user to fill
+_LISTED_ROWS = 20
+_NO_SOURCE = "a case that the sources no longer have"
+
+Choice = Literal["keep", "replace"]
+_Document = dict[str, Any]
+
+
+class TableChange(NamedTuple):
+    """The rows that an update has added, and the numbers of changed and of removed rows."""
+
+    added: list[Row]
+    changed: int = 0
+    removed: int = 0
 
 
 def name_case_file(data: ImportedData, stem: Path) -> Path:
@@ -58,86 +85,52 @@ def write_cases(data: ImportedData, path: Path, options: ImportOptions) -> None:
         UsageError: E601 if a file cannot be written
     """
     if data.rows:
-        _write_rows(data, path, data.rows, {"images": [], "annotations": [], "categories": []})
-        _write_record(data, path, options, data.rows)
+        write_text(path, _format_cases(data), PRIVATE_MODE)
+        _write_record(data, path, options)
 
 
-def add_new_cases(
-    data: ImportedData, path: Path, options: ImportOptions, earlier: Sequence[Row] = ()
-) -> tuple[list[Row], int]:
-    """Add the cases that were not imported before. Return their rows, and count the changed rows.
-
-    The user's edits stay. A deleted row does not come back, and a value that the user has replaced
-    in all rows, such as the name of a class, is replaced in the new rows too.
+def update_cases(
+    data: ImportedData, path: Path, options: ImportOptions, choice: Choice | None
+) -> TableChange:
+    """Bring an imported table or COCO file up to date with the cases that its sources give now.
 
     Args:
-        earlier: the rows that the previous options give, if `options` differ from those. A cell
-            that the user has not edited follows the new options.
+        choice: what to do with an edited table, or None to ask if its sources have changed
 
     Raises:
-        DataError: E333 or E334 if the file is damaged
+        DataError: E337 with the differing rows, E333 or E334 if the file is damaged
         UsageError: E601 if a file cannot be written
     """
+    if not (is_imported(path) and path.exists()):
+        write_cases(data, path, options)
+        return TableChange([*data.rows])
     record = read_import_record(path)
-    key = data.id_column
-    document: dict[str, Any] = {}
-    present: list[dict[str, Any]]
-    if data.boxes:
-        read_coco_file(path, str(path), lambda image: image)  # raises if it is damaged
-        document = read_json(path, str(path), codes.INVALID_LABEL)
-        present = [{**entry, key: entry["file_name"]} for entry in document["images"]]
-        data = _repeat_category_names(data, document)
-    else:
-        table = read_table(str(path))
-        table.require_columns([key], key)
-        present = [
-            {c: read_cell(table, cells, c) for c in table.columns} for _, cells in table.lines
-        ]
-    ignored = {*record["ignored"]}
-    rows = [*data.rows, *(row for row in data.spare_rows if row[key] not in ignored)]
-    rows = [row for row in rows if _is_present(data, row)]  # the others are added when they arrive
-    by_key = {row[key]: row for row in rows}
-    known = {*record["imported"], *(row[key] for row in present)}
-    new = [row for row in rows if row[key] not in known]
-    settled = {name: by_key[name] for name in record["imported"] if name in by_key}
-    changes = _list_changes(data, present, by_key, settled, earlier)
-    for row, written, own in zip(present, document.get("images", present), changes, strict=True):
-        row.update(own)
-        written.update(own)
-    added = _repeat_edits(new, present, settled, key)
-    _write_rows(data, path, added if data.boxes else [*present, *added], document)
-    _write_record(data, path, options, rows, record["imported"])
-    return added, sum(map(bool, changes))
-
-
-def list_differences(data: ImportedData, path: Path) -> Iterator[DataWarning]:
-    """Yield a note for each column in which an imported table contradicts the user's own table.
-
-    Either table may hold the correction, so none is changed. A value that has merely got a new
-    name in the imported table does not count.
-    """
-    table = read_table(str(path))
-    key = data.id_column
-    found = {row[key]: row for row in data.rows}
-    for column in dict.fromkeys([*data.stated, *map(str.lower, data.keys.get("targets", ()))]):
-        pairs = {
-            number: (
-                normalize_category(found[cells[key]].get(column, "")),
-                normalize_category(read_cell(table, cells, column)),
-            )
-            for number, cells in table.lines
-            if cells[key] in found
-        }
-        usual = take_most_common(pairs.values())
-        renamed = {old: new for old, new in usual.items() if new not in usual}
-        if column not in ("label", *ORIGIN_COLUMNS) or "targets" in data.keys:
-            renamed = {}  # measured values and paths have no other names
-        if lines := [k for k, (old, new) in pairs.items() if new not in (old, renamed.get(old))]:
-            problem = (
-                f"differ from your own table in the column {column}, first in line {lines[0]};"
-                f" a run reads {path.name}, so make any correction there"
-            )
-            yield DataWarning(codes.INVALID_MANIFEST, problem, len(lines), len(pairs), "rows")
+    document, present = _read_cases(data, path)
+    fresh = _index_cases(data)
+    differences = _compare_cases(present, fresh, data.id_column)
+    known = {row[data.id_column] for row in present.values()}
+    added = [row for row in data.rows if row[data.id_column] not in known]
+    if choice == "replace" or hash_file(path) == record.table:
+        write_cases(data, path, options)
+        removed = len(differences.pop(_NO_SOURCE, ()))
+        changed = len({place for places in differences.values() for place in places})
+        return TableChange(added, changed, removed)
+    has_changed = (
+        record.count_changed_sources(data.path)
+        or record.options != _store_options(data, path, options)
+        or _NO_SOURCE in differences
+        or not record.table
+    )
+    # Further lines in a source, for new files, contradict no row.
+    is_extended = record.rows == _hash_cases(fresh[key] for key in fresh if key in known)
+    if differences and has_changed and not (is_extended or choice):
+        raise _make_conflict_error(path, differences)
+    if added and data.boxes:
+        write_text(path, _format_coco(data, added, document), PRIVATE_MODE)
+    elif added:
+        write_text(path, _format_table(data, [*present.values(), *added]), PRIVATE_MODE)
+    _write_record(data, path, options)
+    return TableChange(added)
 
 
 def read_recorded_options(path: Path) -> tuple[Path, ImportOptions]:
@@ -147,16 +140,16 @@ def read_recorded_options(path: Path) -> tuple[Path, ImportOptions]:
         DataError: E334 if its record is damaged
     """
     record = read_import_record(path)
+    known = asdict(ImportOptions())
     stated: dict[str, Any] = {
-        key: tuple(one) if isinstance(one, list) else one for key, one in record["options"].items()
+        key: tuple(value) if isinstance(value, list) else value
+        for key, value in record.options.items()
+        if key in known
     }
-    if not stated.keys() <= asdict(ImportOptions()).keys():
-        problem = "the record of the import has unknown options"
-        raise DataError(codes.INVALID_MANIFEST, problem, where=str(get_record_path(path)))
     base = path.resolve().parent
     if stated.get("labels"):
         stated["labels"] = base / stated["labels"]
-    return base / record["path"], ImportOptions(**stated)
+    return normalise_path(base / record.path), ImportOptions(**stated)
 
 
 def write_text(path: Path, text: str, mode: int = 0o666) -> None:
@@ -169,105 +162,76 @@ def write_text(path: Path, text: str, mode: int = 0o666) -> None:
         raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(path), fix=fix) from None
 
 
-def _is_present(data: ImportedData, row: Row) -> bool:
-    """Return whether a row names no file, or one that the folder has."""
-    path = data.path / row.get("file", "")
-    return bool(find_archive(path)) or os.path.lexists(path)
-
-
-def _list_changes(
-    data: ImportedData,
-    present: Sequence[Row],
-    found: dict[str, Row],
-    settled: dict[str, Row],
-    earlier: Sequence[Row],
-) -> list[Row]:
-    """Return the cells to change in each `present` row.
-
-    A row that had no label or mask is completed. Any other row changes only with the options.
-
-    Args:
-        found: the rows that the folder gives now, by their keys
-        settled: those of them that had a label or mask at an earlier import
-        earlier: see `add_new_cases`
-    """
-    key = data.id_column
-    waiting = [r for name, r in found.items() if name not in settled and r.get(data.label_column)]
-    bases = {row[key]: row for row in earlier if row[key] in settled}
-    targets = {row[key]: row for row in _repeat_edits(waiting, present, settled, key)}
-    targets |= {name: found[name] for name in bases}
-    return [_merge_cells(bases.get(r[key], {}), r, targets.get(r[key], {})) for r in present]
-
-
-def _merge_cells(base: Row, present: Row, new: Row) -> Row:
-    """Return the cells that differ between `base` and `new`, unless `present` has an edit."""
-    return {
-        column: new.get(column, "")
-        for column in {**base, **new}
-        if present.get(column, "") == base.get(column, "") != new.get(column, "")
+def _read_cases(data: ImportedData, path: Path) -> tuple[_Document, dict[int, Row]]:
+    """Return a COCO file's document, and the rows by their line or by their number in `images`."""
+    if data.boxes:
+        read_coco_file(path, str(path), lambda image: image)  # raises if it is damaged
+        document = read_json(path, str(path), codes.INVALID_LABEL)
+        return document, dict(enumerate(_list_coco_rows(document), 1))
+    table = read_table(str(path))
+    table.require_columns([data.id_column], data.id_column)
+    return {}, {
+        number: {column: read_cell(table, cells, column) for column in table.columns}
+        for number, cells in table.lines
     }
 
 
-def _repeat_category_names(data: ImportedData, document: dict[str, Any]) -> ImportedData:
-    """Rename each category whose boxes have another name in the user's COCO `document`."""
+def _list_coco_rows(document: _Document) -> Iterator[Row]:
+    """Yield a row for each image, with all its boxes in one cell."""
     names = {entry["id"]: entry["name"] for entry in document["categories"]}
-    files = {entry["id"]: entry["file_name"] for entry in document["images"]}
-    written = {
-        (files.get(box["image_id"]), round(box["bbox"][0]), round(box["bbox"][1])): names.get(
-            box["category_id"]
+    boxes = group_by(document["annotations"], lambda box: box["image_id"])
+    for image in document["images"]:
+        own = [
+            (names.get(box["category_id"]), [*map(float, box["bbox"])], bool(box.get("iscrowd")))
+            for box in boxes.get(image["id"], ())
+        ]
+        cells = {column: str(image.get(column, "")) for column in ORIGIN_COLUMNS}
+        yield {"file": image["file_name"], **cells, "boxes": str(sorted(map(str, own)))}
+
+
+def _index_cases(data: ImportedData) -> dict[str, Row]:
+    """Return the filled columns of each case, except the guess, which new files can alter."""
+    rows = [*_list_coco_rows(json.loads(_format_cases(data)))] if data.boxes else data.rows
+    filled = {column for row in rows for column in row if row[column]} - {"split_group"}
+    return {row[data.id_column]: {c: row.get(c, "") for c in sorted(filled)} for row in rows}
+
+
+def _hash_cases(rows: Iterable[Row]) -> str:
+    return hashlib.sha256(json.dumps(sorted(map(json.dumps, rows))).encode()).hexdigest()
+
+
+def _compare_cases(
+    present: Mapping[int, Row], fresh: Mapping[str, Row], key: str
+) -> dict[str, list[int]]:
+    """Return the places of the `present` rows that differ in each column, or have no source."""
+    differences = defaultdict(list)
+    for place, row in present.items():
+        if row[key] not in fresh:
+            differences[_NO_SOURCE].append(place)
+        for column, cell in fresh.get(row[key], {}).items():
+            if clean_cell(column, row.get(column, "")) != clean_cell(column, cell):
+                differences[column].append(place)
+    return differences
+
+
+def _make_conflict_error(path: Path, differences: Mapping[str, Sequence[int]]) -> DataError:
+    """Build the error E337. It gives no cells, because they can identify patients."""
+    unit = "line" if path.suffix == ".csv" else "image"
+    parts = []
+    for column, places in differences.items():
+        shown = ", ".join(map(str, places[:_LISTED_ROWS])) + (
+            ", ..." if places[_LISTED_ROWS:] else ""
         )
-        for box in document["annotations"]
-    }
-    votes = Counter(
-        (box.category, written.get((file, round(box.edges[0]), round(box.edges[1]))))
-        for file, image in data.boxes.items()
-        for box in image.boxes
-    )
-    kept = {*names.values()}
-    renamed = {old: new for (old, new), _ in votes.most_common()[::-1] if new and old not in kept}
-    boxes = {
-        file: replace(
-            image,
-            boxes=tuple(
-                b._replace(category=renamed.get(b.category, b.category)) for b in image.boxes
-            ),
-        )
-        for file, image in data.boxes.items()
-    }
-    return replace(data, boxes=boxes, categories=[renamed.get(c, c) for c in data.categories])
+        parts.append(f"{column} in {format_count(len(places), unit)} ({shown})")
+    problem = f"the table has been edited, and differs from its changed sources: {'; '.join(parts)}"
+    fix = "add --keep to keep your rows and append new ones, or --replace to lose all your edits"
+    return DataError(codes.STALE_TABLE, problem, where=str(path), fix=fix)
 
 
-def _repeat_edits(
-    rows: Sequence[Row], present: Sequence[Row], imported: dict[str, Row], key: str
-) -> list[Row]:
-    """Return new rows with the replacements that the user has made in all `present` rows."""
-    replacements = defaultdict(set)
-    places = {}
-    for row in present:
-        for column in ("label", *ORIGIN_COLUMNS):
-            if row[key] in imported and (row.get(column) or column != "label"):
-                replacements[column, imported[row[key]].get(column, "")].add(row.get(column, ""))
-        places[row.get("patient")] = {column: row.get(column, "") for column in ("site", "split")}
-    # A column that the user has emptied stays empty, because it must be filled in all rows or none.
-    emptied = {c: "" for c in ORIGIN_COLUMNS if present and not any(row.get(c) for row in present)}
-    edited: list[Row] = []
-    for row in rows:
-        cells = {**row, **emptied}
-        for column, cell in row.items():
-            if cell and len(replacements[column, cell]) == 1:
-                (cells[column],) = replacements[column, cell]
-        if cells.get("patient") and (place := places.get(cells["patient"])):
-            cells |= {"site": cells.get("site") or place["site"], "split": place["split"]}
-        edited.append(cells)
-    return edited
-
-
-def _write_rows(
-    data: ImportedData, path: Path, rows: Sequence[Row], document: dict[str, Any]
-) -> None:
-    """Write `rows` as a table, or else add them to the COCO `document` and write that."""
-    text = _format_coco(data, rows, document) if data.boxes else _format_table(data, rows)
-    write_text(path, text, PRIVATE_MODE)
+def _format_cases(data: ImportedData) -> str:
+    if data.boxes:
+        return _format_coco(data, data.rows, {"images": [], "annotations": [], "categories": []})
+    return _format_table(data, data.rows)
 
 
 def _format_table(data: ImportedData, rows: Sequence[Row]) -> str:
@@ -276,6 +240,7 @@ def _format_table(data: ImportedData, rows: Sequence[Row]) -> str:
         columns |= {
             c: None for c, cell in row.items() if cell or c not in ("scanner", "mask_names")
         }
+    columns.setdefault("exclude")
     text = io.StringIO()
     writer = csv.DictWriter(text, [*columns], extrasaction="ignore", lineterminator="\n")
     writer.writeheader()
@@ -283,7 +248,7 @@ def _format_table(data: ImportedData, rows: Sequence[Row]) -> str:
     return text.getvalue()
 
 
-def _format_coco(data: ImportedData, rows: Sequence[Row], document: dict[str, Any]) -> str:
+def _format_coco(data: ImportedData, rows: Sequence[Row], document: _Document) -> str:
     def append(section: str, entry: dict[str, object]) -> int:
         entries = document[section]
         last = entries[-1]["id"] if entries else 0
@@ -318,23 +283,22 @@ def _format_coco(data: ImportedData, rows: Sequence[Row], document: dict[str, An
     return "{\n" + ",\n".join(sections) + "\n}\n"
 
 
-def _write_record(
-    data: ImportedData,
-    path: Path,
-    options: ImportOptions,
-    rows: Sequence[Row],
-    earlier: Sequence[str] = (),
-) -> None:
+def _store_options(data: ImportedData, path: Path, options: ImportOptions) -> dict[str, Any]:
+    """Return the stated options as JSON values, with paths relative to the table."""
+    stated = asdict(replace(options, source=data.use))
     base = path.resolve().parent
-    # A later import must name the patients in the same way, although it sees more files.
-    stated = asdict(replace(options, patient_pattern=data.patient_pattern, source=data.use))
     stated["labels"] = options.labels and os.path.relpath(options.labels.resolve(), base)
-    label = data.label_column
-    imported = [row[data.id_column] for row in rows if not label or row[label]]
-    record = {
-        "path": os.path.relpath(data.path.resolve(), base),
-        "options": {key: value for key, value in stated.items() if value},
-        "imported": [*dict.fromkeys([*earlier, *imported])],
-        "ignored": [format_cell(data.path, file) for file in data.left_out],
-    }
-    write_text(get_record_path(path), json.dumps(record, indent=0), PRIVATE_MODE)
+    return {key: [*one] if isinstance(one, tuple) else one for key, one in stated.items() if one}
+
+
+def _write_record(data: ImportedData, path: Path, options: ImportOptions) -> None:
+    record = ImportRecord(
+        path=os.path.relpath(data.path.resolve(), path.resolve().parent),
+        options=_store_options(data, path, options),
+        ignored=[format_cell(data.path, file) for file in data.left_out],
+        sources=hash_sources(data.path, [*data.tables, *data.sources]),
+        without_boxes=[Path(file).stem for file, image in data.boxes.items() if not image.boxes],
+        rows=_hash_cases(_index_cases(data).values()),
+        table=hashlib.sha256(_format_cases(data).encode(errors="surrogateescape")).hexdigest(),
+    )
+    write_text(get_record_path(path), json.dumps(asdict(record), indent=0), PRIVATE_MODE)

@@ -3,15 +3,30 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import PureWindowsPath
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.cells import is_missing
+from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.data.cells import is_missing, parse_numbers
 from p2pftl.data.column_aliases import ALIASES, SPLIT_NAMES, simplify_column_name
+from p2pftl.data.manifest import BAG_COLUMNS, ID_COLUMNS, ORIGIN_COLUMNS
 from p2pftl.data.tables import Table, clean_cell
+from p2pftl.importing.imported_data import ImportedData
+
+_KNOWN_COLUMNS = (
+    *("file", "label", "mask", *ORIGIN_COLUMNS, *BAG_COLUMNS, "split_group", "original", "exclude"),
+    *("kernel", "slice_mm", "structures", "mask_names", "mask_values", "channel"),
+)
+_DICOM_COLUMNS = (*ID_COLUMNS, "issuerofpatientid")
+_PERSONAL = re.compile(
+    r"^(pat|patient(en|s)?|subject|first|last|given|family|full|sur|vor|nach)?name$|birth|geburt"
+    r"|^(dob|born|zip.*|post(al)?code|ssn)$|address|phone|email"
+)
+_MIN_ID = 10**5  # a larger whole number is taken for an id or a date
+_MAX_CATEGORIES = 50
 
 
 def list_cells(table: Table, column: str) -> list[str]:
@@ -64,6 +79,38 @@ def copy_columns(table: Table, sources: Mapping[str, str]) -> Table:
         for number, cells in table.lines
     )
     return replace(table, columns=tuple(dict.fromkeys([*table.columns, *sources])), lines=lines)
+
+
+def drop_unusable_columns(data: ImportedData, wanted: Collection[str] = ()) -> ImportedData:
+    """Keep of the user's other columns only those that can be subgroups or covariates.
+
+    Args:
+        wanted: the columns that the scenario names, which are always kept
+    """
+    kept = {*_KNOWN_COLUMNS, *map(str.lower, (*wanted, *data.keys.get("targets", ())))}
+    names = dict.fromkeys(name for row in data.rows for name in row)
+    others = (n for n in names if n not in kept and simplify_column_name(n) not in _DICOM_COLUMNS)
+    dropped = [name for name in others if not _is_usable(data, name)]
+    rows = [{name: row[name] for name in row if name not in dropped} for row in data.rows]
+    if dropped:
+        problem = (
+            f"columns not copied, because they could identify a patient: {join_names(dropped)}"
+        )
+        data = data.add_note(codes.INVALID_MANIFEST, problem)
+    return replace(data, rows=rows)
+
+
+def _is_usable(data: ImportedData, column: str) -> bool:
+    """Return whether a column holds measured values, or values that several patients share."""
+    if _PERSONAL.search(simplify_column_name(column)):
+        return False
+    filled = [row for row in data.rows if row.get(column)]
+    cells = {row[column] for row in filled}
+    numbers = parse_numbers(cells)
+    if 2 * len(numbers) > len(cells):
+        return max(map(abs, numbers)) < _MIN_ID or not all(map(float.is_integer, numbers))
+    patients = {row.get("patient") or row.get("split_group") or id(row) for row in filled}
+    return len(cells) <= min(_MAX_CATEGORIES, max(2, len(patients) / 2))
 
 
 def _holds_splits(cells: Sequence[str]) -> bool:

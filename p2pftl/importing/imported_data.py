@@ -29,13 +29,11 @@ class ImportedData:
         stated: the columns of `rows` that the user's own files give, each with its origin
         tables: the user's tables that were read
         unused_tables: the other tables
+        sources: the further files from which labels or boxes were copied
         boxes: the boxes of each picture in pixels, by its cell `file`
         categories: the categories of `boxes`
         is_dicom: whether DICOM headers name the patients
-        patient_origin: how the patients or copies were found, unless `stated` says so
-        patient_pattern: the regular expression that has found them, or None
         left_out: the files that have no row, with the reason
-        spare_rows: a row for each image that the user's table lacks, for a later import
         notes: assumptions that the user should check
         image_side: the longest side of the sampled pictures in pixels, or 0 if unknown
     """
@@ -49,13 +47,11 @@ class ImportedData:
     stated: Mapping[str, str] = field(default_factory=dict)
     tables: Sequence[Path] = ()
     unused_tables: Sequence[Path] = ()
+    sources: Sequence[Path] = ()
     boxes: Mapping[str, AnnotatedImage] = field(default_factory=dict)
     categories: Sequence[str] = ()
     is_dicom: bool = False
-    patient_origin: str = ""
-    patient_pattern: str | None = None
     left_out: Mapping[Path, SkipReason] = field(default_factory=dict)
-    spare_rows: Sequence[Row] = ()
     notes: Sequence[DataWarning] = ()
     image_side: int = 0
 

@@ -65,7 +65,15 @@ def import_nnunet(root: Path, folder: Path) -> ImportedData:
         raise DataError(codes.DATA_NOT_FOUND, problem, where=str(folder))
     structures = {name: "|".join(map(str, values)) for name, values in labels.items()}
     keys: dict[str, object] = {"structures": structures, "complete": [*structures]}
-    data = ImportedData("volumes", root, "in nnU-Net's layout", rows, keys, notes=notes)
+    data = ImportedData(
+        "volumes",
+        root,
+        "in nnU-Net's layout",
+        rows,
+        keys,
+        sources=[folder / NNUNET_FILE],
+        notes=notes,
+    )
     if is_image(Path(rows[0]["file"])):
         keys = {"pictures": True, **keys, **choose_picture_window(list_imported_cases(data))}
     elif not is_ct:  # as nnU-Net does

@@ -8,11 +8,6 @@ from typing import Literal
 
 from p2pftl.data.tables import TABLE_SUFFIXES
 
-FolderLevels = Literal[
-    "class", "scanner/class", "class/patient", "scanner/class/patient", "patient/class"
-]
-"""The meaning of each folder level, not counting the folders train, val and test."""
-
 Task = Literal["classification", "multilabel", "regression", "detection", "segmentation"]
 
 
@@ -23,22 +18,23 @@ class ImportOptions:
     Attributes:
         task: the kind of labels to use, or None for any
         labels: the table, COCO file or folder of annotation files or masks to use
-        folders: the meaning of the folder levels
-        file_column, patient_column, site_column: the names of these columns in the user's table
+        files, masks: templates of the paths of the inputs and of their masks, see `templates`
+        file_column, site_column: the names of these columns in the user's table
+        patient_column: likewise. In "site,patient", the first columns say within what the last
+            one counts the patients.
         label_columns: the column of the classes or masks, or the columns of the targets
-        patient_pattern: regular expression that finds the patient in the path of each file
         classes: the expected class names, which are never taken for masks or splits
         source: the expected data source, which decides if the folder has several formats
     """
 
     task: Task | None = None
     labels: Path | None = None
-    folders: FolderLevels | None = None
+    files: str | None = None
+    masks: str | None = None
     file_column: str | None = None
     label_columns: tuple[str, ...] = ()
     patient_column: str | None = None
     site_column: str | None = None
-    patient_pattern: str | None = None
     classes: tuple[str, ...] = ()
     source: str | None = None
 
@@ -57,13 +53,23 @@ class ImportOptions:
         """The user's name, in lower case, for each standard column that the user has named."""
         named = {
             "file": self.file_column,
-            "patient": self.patient_column,
+            "patient": None if self.has_field("patient") else self.patient_parts[-1],
             "site": self.site_column,
         }
         if self.label_columns and not self.has_targets:
             named["mask" if self.task == "segmentation" else "label"] = self.label_columns[0]
         return {standard: name.lower() for standard, name in named.items() if name}
 
+    @property
+    def patient_parts(self) -> list[str]:
+        """The names in `patient_column`, or one empty name."""
+        return [name.strip().lower() for name in (self.patient_column or "").split(",")]
+
+    def has_field(self, name: str) -> bool:
+        """Return whether the template `files` has a field such as {label}."""
+        return f"{{{name}" in (self.files or "")
+
     def allows(self, task: Literal["detection", "segmentation"]) -> bool:
         """Return whether the folder may be read for a task whose labels are boxes or masks."""
-        return self.task == task or not (self.task or self.folders or self.label_columns)
+        has_classes = self.label_columns or (self.has_field("label") and not self.masks)
+        return self.task == task or not (self.task or has_classes)

@@ -1,4 +1,8 @@
-"""Find the patient, site and split of each case: in tables, in folders and in the files' names."""
+"""Find the patient, site and split of each case: in templates, in tables and in folders.
+
+The column `patient` holds only what the user has stated. A guess goes to the column `split_group`,
+which keeps files together in a split and does nothing else.
+"""
 
 from __future__ import annotations
 
@@ -9,31 +13,46 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.cohort import Sample
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.cache.decode_cache import ListedFile
+from p2pftl.data.cells import normalize_id
+from p2pftl.data.dicom.folder import FolderReader
+from p2pftl.data.dicom.patient_ids import is_placeholder_id
+from p2pftl.data.grouping import collect_values
 from p2pftl.data.manifest import ORIGIN_COLUMNS
-from p2pftl.data.patients import normalize_patient_id
 from p2pftl.data.sources.table_patients import ids_restart_at_sites
 from p2pftl.data.volumes.picture_cases import choose_training_part
 from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.layouts.label_tables import STANDARD_NAMES, MatchedTable, TableReader
 from p2pftl.importing.layouts.names import name_table
-from p2pftl.importing.name_patterns import COPIES, find_name_groups, match_group
+from p2pftl.importing.name_patterns import find_name_groups
+from p2pftl.importing.options import ImportOptions
+from p2pftl.importing.stated_layout import StatedLayout
 
 UNKNOWN_SITE = "unknown"
 
 
-def add_origins(data: ImportedData, reader: TableReader) -> ImportedData:
-    """Fill the columns patient, site, scanner and split, unless the user's labels have them.
+def add_origins(
+    data: ImportedData, reader: TableReader, layout: StatedLayout | None
+) -> ImportedData:
+    """Fill the columns patient, site, scanner, split and split_group.
 
     Args:
         reader: a reader whose images are the files of the cases
 
     Raises:
-        DataError: E306 for a patient pattern that finds nothing, E335 for an unclear table
+        DataError: E335 for an unclear table, E334 for an unknown name in `--patient-column`
     """
     root = data.path
-    rows = [{"split": reader.folder.get_split(root / row["file"]), **row} for row in data.rows]
-    if "split" not in data.stated:
+    if layout:
+        columns = [name for name in layout.columns if name != "label"]
+        found = (layout.find_fields(root / row["file"]) or {} for row in data.rows)
+        cells = ({name: own.get(name, "") for name in columns} for own in found)
+        rows = [{**row, **own} for row, own in zip(data.rows, cells, strict=True)]
+        stated = {name: f"{{{name}}} of --files" for name in columns}
+        data = replace(data, rows=rows, stated={**data.stated, **stated})
+    elif "split" not in data.stated:
+        rows = [{"split": reader.folder.get_split(root / row["file"]), **row} for row in data.rows]
         data = replace(data, rows=rows)
     others = [one for one in reader.tables if Path(one.name) not in data.tables]
     if {*ORIGIN_COLUMNS} - data.stated.keys():
@@ -41,16 +60,44 @@ def add_origins(data: ImportedData, reader: TableReader) -> ImportedData:
         tables.sort(key=lambda one: one.path.stem.lower() not in STANDARD_NAMES)
         for column in ORIGIN_COLUMNS:
             data = _join_column(data, column, tables, reader)
-    if data.boxes or "split" not in data.stated:
+    if data.boxes or not data.stated.get("split", "").startswith("the column"):
         parts, notes = choose_training_part({row.get("split", "") for row in data.rows})
         if parts:
-            rows = [{**row, "split": parts.get(row["split"], row["split"])} for row in data.rows]
+            rows = [
+                {**row, "split": parts.get(row.get("split", ""), row.get("split", ""))}
+                for row in data.rows
+            ]
             data = replace(data, rows=rows, notes=[*data.notes, *notes])
-    if reader.options.patient_pattern:
-        return _apply_pattern(data, reader.options.patient_pattern)
     if any(row.get("patient") for row in data.rows):
-        return _separate_sites(data)
-    return data if data.is_dicom else _guess_patients(data)
+        return _qualify_patients(data, reader.options)
+    return data if data.is_dicom else _guess_groups(data)
+
+
+def check_patients_are_clear(data: ImportedData, options: ImportOptions) -> None:
+    """Ask whether equal ids are one person, if each site seems to count its patients from 1.
+
+    Raises:
+        DataError: E335, unless `--patient-column` answers the question
+    """
+    if not options.patient_column and _ids_restart(data, "site"):
+        column = re.match(r"the column (.+) of ", data.stated["patient"])
+        name = column[1] if column else "patient"
+        problem = "each site seems to count its patients from the start: is one id one person?"
+        fix = f"if so, add --patient-column '{name}'; if not, add --patient-column 'site,{name}'"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=fix)
+
+
+def check_dicom_patients_are_whole(layout: StatedLayout, slices: Sequence[Path]) -> None:
+    """Raise E306 if {patient} has several values for one PatientID, which would divide a person."""
+    stated = {file: own["patient"] for file in slices if (own := layout.find_fields(file))}
+    examples = {(patient, file.parent): ListedFile(file, "") for file, patient in stated.items()}
+    entries = FolderReader("skip", assume_hu=True).read_headers([*examples.values()])
+    by_id = collect_values((one.header.patient, stated[one.file.path]) for one in entries)
+    count = sum(len(own) > 1 and not is_placeholder_id(key) for key, own in by_id.items())
+    if count and len(by_id) > 1:  # otherwise the one id is a placeholder
+        problem = f"{{patient}} has several values for {format_count(count, 'PatientID')}"
+        fix = "write * in its place to use the PatientIDs, or add --patient-column patient"
+        raise DataError(codes.PATIENT_IDENTITY, problem, where="--files", fix=fix)
 
 
 def _join_column(
@@ -90,113 +137,60 @@ def _join_column(
 def _fill_column(
     data: ImportedData, column: str, cells: Sequence[str], origin: str
 ) -> ImportedData:
-    """Set a column. A case without a value is its own patient, and is from an unknown site."""
-    rows = []
-    for row, cell in zip(data.rows, cells, strict=True):
-        defaults = {"patient": row["file"], "original": row["file"], "split": ""}
-        rows.append({**row, column: cell or row.get(column) or defaults.get(column, UNKNOWN_SITE)})
+    """Set a column. A case without a site is from an unknown one, but no patient is invented."""
+    default = UNKNOWN_SITE if column in ("site", "scanner") else ""
+    rows = [
+        {**row, column: cell or row.get(column) or default}
+        for row, cell in zip(data.rows, cells, strict=True)
+    ]
     if (missing := cells.count("")) and column != "split":
         problem = f"{missing:,} of {len(rows):,} cases get no {column} from {origin}"
         data = data.add_note(codes.PATIENT_IDENTITY, f"{problem}; complete the column {column}")
     return replace(data, rows=rows)
 
 
-def _separate_sites(data: ImportedData) -> ImportedData:
-    """Put the site before each patient's id, if every site numbers its patients from the start."""
+def _ids_restart(data: ImportedData, column: str) -> bool:
     ids = [row.get("patient", "") for row in data.rows]
-    sites = [row.get("site", "") for row in data.rows]
-    if not ids_restart_at_sites(ids, sites):
-        return data
+    return ids_restart_at_sites(ids, [row.get(column, "") for row in data.rows])
+
+
+def _qualify_patients(data: ImportedData, options: ImportOptions) -> ImportedData:
+    """Put the cells of the first columns in `--patient-column` before each id."""
+    *scope, last = options.patient_parts
+    unknown = [name for name in scope if name not in data.rows[0]]
+    if options.has_field("patient") and last not in ("", "patient"):
+        unknown.append(last)
+    if unknown:
+        problem = f"the cases have no column or field {unknown[0]} that could name their patients"
+        fix = "name a column of your table, or fields of --files, as in site,patient"
+        raise DataError(codes.INVALID_MANIFEST, problem, where="--patient-column", fix=fix)
+    for column in ("label", "split"):
+        if options.has_field("patient") and not last and _ids_restart(data, column):
+            problem = (
+                f"the same ids occur in each {column}, and count as one patient each; if they are"
+                f" different people, add --patient-column {column},patient"
+            )
+            data = data.add_note(codes.PATIENT_IDENTITY, problem)
     rows = [
-        {**row, "patient": patient and f"{site}/{normalize_patient_id(patient)}"}
-        for row, patient, site in zip(data.rows, ids, sites, strict=True)
-    ]
-    problem = (
-        "the patient ids start anew at each site, and count as different patients; if they are the"
-        " same people, rename the column of the sites to scanner"
-    )
-    return replace(data, rows=rows).add_note(codes.PATIENT_IDENTITY, problem)
-
-
-def _guess_patients(data: ImportedData) -> ImportedData:
-    """Look for patients or augmented copies in the paths."""
-    classes = sorted({row.get("label", "") for row in data.rows})
-    numbers = {name: number for number, name in enumerate(classes)}
-    samples = [
-        Sample(
-            row["file"],
-            0,
-            numbers[row.get("label", "")],
-            "",
-            row.get("scanner", ""),
-            row.get("split", ""),
-            site=row.get("site", ""),
-        )
+        {**row, "patient": "/".join(normalize_id(row[name]) for name in (*scope, "patient"))}
+        if scope and row.get("patient")
+        else row
         for row in data.rows
     ]
-    groups = find_name_groups(samples, classes)
-    if groups is None:
-        folders = [row["file"].rpartition("/")[0] for row in data.rows]
-        if (
-            data.use in ("volumes", "labelled_volumes")
-            and len({*folders} - {""}) == len(folders) > 1
-        ):
-            data = replace(data, patient_origin="from their folders")
-            return _fill_column(data, "patient", folders, "")
+    return replace(data, rows=rows)
+
+
+def _guess_groups(data: ImportedData) -> ImportedData:
+    """Look in the paths for files that may be of one patient, or copies of one image."""
+    groups = find_name_groups(data.rows)
+    if groups is None or any(row.get("split_group") for row in data.rows):
         return data
-    pattern = groups.expression.pattern
-    if groups.crossing and "split" in data.stated:
+    rows = [{**row, "split_group": key} for row, key in zip(data.rows, groups, strict=True)]
+    splits = collect_values((row["split_group"], row.get("split", "")) for row in rows)
+    if crossing := sum(len(own) > 1 for own in splits.values()):
         problem = (
-            f"{data.stated['split']} divides {groups.crossing:,} groups in names like"
-            f" {groups.example}; if they are patients, add --patient-pattern '{pattern}'"
+            f"the given split divides {crossing:,} groups of files with similar names; if they"
+            " are patients, scores are optimistic until you empty the column split"
         )
-        return data.add_note(codes.PATIENT_IDENTITY, problem)
-    origin = f"from the part in [] of names like {groups.example}"
-    if not groups.are_patients:
-        origin = f"files with the same part in [] of names like {groups.example} stay together"
-    return replace(_apply_pattern(data, pattern), patient_origin=origin)
-
-
-def _apply_pattern(data: ImportedData, pattern: str) -> ImportedData:
-    """Name each case's patient, or its original, by what a pattern captures in its path."""
-    fix = (
-        r"the pattern is searched for in each path below the data folder, as in '([^/_]+)_\d+\.png'"
-    )
-    where = "--patient-pattern"
-    try:
-        expression = re.compile(pattern)
-    except re.error as error:
-        problem = f"the pattern is not a regular expression ({error.msg})"
-        raise DataError(codes.PATIENT_IDENTITY, problem, where=where, fix=fix) from None
-    keys = [match_group(expression, row["file"]) for row in data.rows]
-    if not any(keys):
-        problem = f"the pattern matches none of the {len(keys):,} paths"
-        raise DataError(codes.PATIENT_IDENTITY, problem, where=where, fix=fix)
-    data = replace(
-        data,
-        rows=[{**row, "patient": ""} for row in data.rows],
-        stated={column: text for column, text in data.stated.items() if column != "patient"},
-        patient_origin="from a pattern in their paths",
-        patient_pattern=pattern,
-    )
-    column = "original" if COPIES in expression.groupindex else "patient"
-    data = _fill_column(data, column, keys, "the pattern")
-    return data if "split" in data.stated else _discard_leaking_split(data, column)
-
-
-def _discard_leaking_split(data: ImportedData, column: str) -> ImportedData:
-    """Forget the split of the folders if most test or validation cases have a group in training.
-
-    Such a split was made by image. Dropping those images would leave a small, unusual remainder.
-    """
-    trained = {row[column] for row in data.rows if row["split"] in ("train", "")}
-    for part in ("test", "val"):
-        leaks = [row[column] in trained for row in data.rows if row["split"] == part]
-        if 2 * sum(leaks) > len(leaks):
-            problem = (
-                f"{sum(leaks):,} of {len(leaks):,} {part} cases have their {column} in train too,"
-                " so the split of the folders is replaced by a new one"
-            )
-            data = replace(data, rows=[{**row, "split": ""} for row in data.rows])
-            return data.add_note(codes.PATIENT_IDENTITY, problem)
-    return data
+        data = data.add_note(codes.PATIENT_IDENTITY, problem)
+    return replace(data, rows=rows)

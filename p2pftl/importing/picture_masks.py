@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +14,6 @@ import numpy as np
 from p2pftl.core.errors import DataError
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.npz_file import is_npz
-from p2pftl.data.path_names import is_image, list_parent_folder_names
 from p2pftl.data.sources.images import MIN_GREY_LEVELS
 from p2pftl.data.volumes.cases import Case, parse_case
 from p2pftl.data.volumes.normalisation import PER_IMAGE
@@ -25,7 +23,7 @@ from p2pftl.data.volumes.pictures import read_picture, round_grey_values
 from p2pftl.data.volumes.scales import OTHER, guess_common_scale
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
 from p2pftl.importing.layouts.label_tables import TableReader
-from p2pftl.importing.layouts.mask_pairs import name_structure, pair_masks
+from p2pftl.importing.layouts.names import name_structure
 from p2pftl.importing.name_patterns import MIN_UNNUMBERED_GROUPS
 
 SAMPLED_MASKS = 300  # most slices show only some of the structures
@@ -38,45 +36,52 @@ def pair_pictures(reader: TableReader) -> ImportedData | None:
     """Pair the pictures with their masks, by a table or by their paths, or return None.
 
     Raises:
-        DataError: E335 if the pairs are unclear, and the options ask for masks
+        DataError: E335 if a table is unclear
     """
-    options = reader.options
+    folder = reader.folder
+    root = folder.root
     if tables := [one for one in reader.candidates if "mask" in one.sources]:
         data = reader.import_tables("volumes", tables)
-        rows = [{"mask_names": _name_masks(row), **row} for row in data.rows]
-        return replace(data, rows=rows)
-    root = reader.folder.root
-    files = [file for file in reader.folder.files if is_image(file) and not options.table]
-    base = Path(os.path.commonpath([file.parent for file in files])) if files else root
-    try:
-        pairs = pair_masks(list_parent_folder_names(base, files), str(root))
-    except DataError:
-        if options.task:
-            raise
-        return None
-    rows = []
-    for picture, found in pairs.items():
-        masks = {m: name for m, name in found.items() if m.is_relative_to(options.labels or root)}
-        cells = {"mask": format_cell(root, *masks), "mask_names": ";".join(masks.values())}
-        rows.append({"file": format_cell(root, picture), **cells})
-    if sum(bool(row["mask"]) for row in rows) <= (0 if options.task else STRAY_FILES):
+        return replace(data, rows=[{"mask_names": _name_masks(row), **row} for row in data.rows])
+    rows = [{**row, "mask_names": _name_masks(row)} for row in list_found_pairs(reader)]
+    if sum(bool(row["mask"]) for row in rows) <= (0 if reader.options.task else STRAY_FILES):
         # Each .npz file holds its pictures together with their masks.
-        archives = [
-            file for file in reader.folder.files if is_npz(file) and len(files) <= STRAY_FILES
-        ]
+        archives = [f for f in folder.files if is_npz(f) and len(folder.images) <= STRAY_FILES]
         rows = [
             {**dict.fromkeys(("file", "mask"), format_cell(root, file)), "split": split}
-            for file, split in reader.folder.find_splits_of_files(archives).items()
+            for file, split in folder.find_splits_of_files(archives).items()
         ]
     return ImportedData("volumes", root, "paired by their names", rows) if rows else None
 
 
-def add_picture_structures(data: ImportedData) -> ImportedData:
-    """Add the keys that the source `volumes` needs for the result of `pair_pictures`.
+def list_found_pairs(reader: TableReader) -> list[Row]:
+    """Return a row for each picture or volume with the masks that were found for it."""
+    folder = reader.folder
+    place = reader.options.labels or folder.root
+    return [
+        {
+            "file": format_cell(folder.root, image),
+            "mask": format_cell(folder.root, *(one for one in masks if one.is_relative_to(place))),
+        }
+        for image, masks in folder.found.images.items()
+        if image in folder.images
+    ]
+
+
+def add_picture_structures(data: ImportedData, chosen: Sequence[str]) -> ImportedData:
+    """Add the keys that the source `volumes` needs for pictures with masks.
+
+    Args:
+        chosen: the structures to keep, or () for all. The files of the others leave the rows.
 
     Raises:
         DataError: E3xx if no picture has a readable mask
     """
+    names = {name for row in data.rows for name in row.get("mask_names", "").split(";")}
+    if wanted := names.intersection(chosen):
+        # Another chosen structure is a value in the masks that have no name.
+        wanted |= {""} if {*chosen} - names else set()
+        data = replace(data, rows=[_keep_masks(row, wanted) for row in data.rows])
     notes = WarningCollector()
     cases = []
     for case in sample_evenly(list_imported_cases(data), SAMPLED_MASKS):
@@ -103,8 +108,13 @@ def list_imported_cases(data: ImportedData) -> list[Case]:
 
 
 def _name_masks(row: Row) -> str:
-    masks = (os.path.splitext(mask)[0] for mask in row["mask"].split(";"))
-    return ";".join(name_structure(mask, row["file"]) for mask in masks)
+    return ";".join(name_structure(mask, row["file"]) for mask in row["mask"].split(";"))
+
+
+def _keep_masks(row: Row, names: Collection[str]) -> Row:
+    pairs = zip(row["mask"].split(";"), row["mask_names"].split(";"), strict=False)
+    kept = {mask: name for mask, name in pairs if name in names}
+    return {**row, "mask": ";".join(kept), "mask_names": ";".join(kept.values())}
 
 
 def _name_structures_by_paths(cases: Sequence[Case]) -> dict[str, str]:

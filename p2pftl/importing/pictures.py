@@ -15,18 +15,16 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.image_file import PictureDecoder
-from p2pftl.data.path_names import is_image
 from p2pftl.importing.imported_data import ImportedData, Row, sample_evenly
 from p2pftl.importing.layouts.boxes import import_boxes
 from p2pftl.importing.layouts.class_folders import ClassFolders, guess_class_folders
-from p2pftl.importing.layouts.image_folder import MASK, ImageFolder
+from p2pftl.importing.layouts.image_folder import ImageFolder
 from p2pftl.importing.layouts.label_tables import MatchedTable, TableReader
 from p2pftl.importing.layouts.labels import (
     import_label_tables,
     import_other_labels,
     list_label_tables,
 )
-from p2pftl.importing.layouts.mask_pairs import STATE_THE_PAIRS
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.picture_masks import add_picture_structures, pair_pictures
 
@@ -47,29 +45,15 @@ def import_pictures(reader: TableReader) -> ImportedData:
     if not options.task and (labelled := _find_other_labels(reader, paired)):
         problem = "the images also have masks; to segment them instead, add --task segmentation"
         return labelled.add_note(codes.INVALID_LABEL, problem)
-    if not (options.labels or paired.tables):
-        _check_has_no_rival_masks(paired, reader.folder)
-    return add_picture_structures(paired)
-
-
-def _check_has_no_rival_masks(paired: ImportedData, folder: ImageFolder) -> None:
-    """Raise E335 if unused folders have a mask for each picture, as they may be the right ones."""
-    cells = [cell for row in paired.rows for cell in (row["file"], *row["mask"].split(";"))]
-    used = {(folder.root / cell).parent for cell in cells}
-    count = sum(is_image(file) and file.parent not in used for file in folder.files)
-    if count >= len(paired.rows):
-        problem = f"{count:,} further masks fit no picture by name: which masks are to be used?"
-        where = str(folder.root)
-        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=where, fix=STATE_THE_PAIRS)
+    return add_picture_structures(paired, options.classes)
 
 
 def _find_other_labels(reader: TableReader, paired: ImportedData) -> ImportedData | None:
     """Import the classes or boxes of pictures that have masks, or return None without any."""
     if list_label_tables(reader):
         return _import_boxes_or_classes(reader)
-    masks = {paired.path / cell for row in paired.rows for cell in row["mask"].split(";")}
-    # The folders of sites or structures would pass for classes.
-    if reader.options.labels or paired.tables or not masks.isdisjoint(reader.folder.images):
+    # The folders of sites would pass for classes.
+    if reader.options.labels or paired.tables:
         return None
     try:
         data = _import_boxes_or_classes(replace(reader, tables=()))
@@ -97,19 +81,18 @@ def _import_boxes_or_classes(reader: TableReader) -> ImportedData:
             data = import_label_tables(reader, "images", tables, by_folder)
         else:
             data = import_other_labels(reader, "images", by_folder)
-        data = replace(data, rows=_drop_masks(data.rows, folder))
-    return _measure_pictures(replace(data, left_out={**folder.left_out, **data.left_out}), folder)
+    return data
 
 
 def _find_class_folders(reader: TableReader) -> ClassFolders | None:
     """Return the reading of the folders as classes, or None if they are too few or too small."""
     options = reader.options
-    found = guess_class_folders(reader.folder, options.folders, options.classes)
+    found = guess_class_folders(reader.folder, options.classes)
     sizes = found.count_images()
     has_expected = not {*map(simplify_spelling, options.classes)}.isdisjoint(
         map(simplify_spelling, sizes)
     )
-    if options.folders or has_expected or found.question:
+    if has_expected or found.question:
         return found if sizes else None
     if len({*map(simplify_spelling, sizes)}) < 2 or max(sizes.values()) < 2:
         return None
@@ -140,12 +123,7 @@ def _check_has_no_boxes(tables: Sequence[MatchedTable], options: ImportOptions) 
             raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=one.table.name, fix=fix)
 
 
-def _drop_masks(rows: Sequence[Row], folder: ImageFolder) -> Sequence[Row]:
-    """Drop the masks that a script has listed, unless the table has no other files."""
-    return [row for row in rows if folder.left_out.get(folder.root / row["file"]) != MASK] or rows
-
-
-def _measure_pictures(data: ImportedData, folder: ImageFolder) -> ImportedData:
+def measure_pictures(data: ImportedData, folder: ImageFolder) -> ImportedData:
     """Add the size of the pictures, and a window that covers the values of 16-bit ones."""
     sample = []
     for file in sample_evenly([*folder.images], SAMPLED_IMAGES):

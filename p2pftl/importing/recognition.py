@@ -10,7 +10,8 @@ import os
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
+from itertools import chain
+from pathlib import Path, PureWindowsPath
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
@@ -22,28 +23,35 @@ from p2pftl.data.findings import SkipReason, summarize_skip_reasons
 from p2pftl.data.import_record import list_unlisted_files
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.npz_file import is_npz
-from p2pftl.data.path_names import MASK_WORD, SPLIT_WORD, find_matching_word, is_image, split_words
+from p2pftl.data.path_names import SPLIT_WORD, find_matching_word, is_image, split_words
 from p2pftl.data.tables import Table
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.formats import is_volume_file
 from p2pftl.importing.arrays import import_archive
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
-from p2pftl.importing.layouts.image_folder import MASK, ImageFolder, list_image_folder
+from p2pftl.importing.layouts.image_folder import ImageFolder, list_image_folder
 from p2pftl.importing.layouts.label_tables import TableReader, read_tables
-from p2pftl.importing.layouts.mask_pairs import STATE_THE_PAIRS
 from p2pftl.importing.layouts.names import name_table
 from p2pftl.importing.nnunet import NNUNET_FILE, import_nnunet, is_nnunet_folder
 from p2pftl.importing.options import ImportOptions
-from p2pftl.importing.patients import add_origins
-from p2pftl.importing.picture_masks import STRAY_FILES
-from p2pftl.importing.pictures import import_pictures
+from p2pftl.importing.patients import add_origins, check_dicom_patients_are_whole
+from p2pftl.importing.picture_masks import STRAY_FILES, add_picture_structures
+from p2pftl.importing.pictures import import_pictures, measure_pictures
 from p2pftl.importing.scans import SAMPLED_FILES, import_scans
-from p2pftl.importing.volume_masks import import_volume_masks
+from p2pftl.importing.stated_layout import StatedLayout, match_layout
+from p2pftl.importing.volume_masks import add_structures, import_volume_masks
 
+STATE_THE_PATHS = (
+    "state the paths, as in --files 'images/{id}.png' --masks 'masks/{id}.png', or write a table"
+    " with the columns file,mask or file,label and name it by --labels"
+)
 STRAY_SHARE = 0.1  # images up to this fraction of the main format are ignored as previews or icons
 _PICTURE = "image"
 _DICOM = "DICOM file"
 _VOLUME = "volume file"
+_SOURCES = {_PICTURE: "images", _DICOM: "dicom", _VOLUME: "labelled_volumes"}
+_Kinds = Mapping[str, Sequence[Path]]
+"""The files of each format."""
 _OTHER_FORMAT = SkipReason(codes.UNREADABLE_IMAGE, "left out: not in the format of the cases")
 _UNLISTED = {
     "coco_boxes": SkipReason(codes.INVALID_LABEL, "left out: not covered by the annotations"),
@@ -71,51 +79,142 @@ def import_folder(folder: Path, options: ImportOptions) -> ImportedData:
     files = [root] if is_npz(root) else list_table_paths(str(root))
     _check_is_downloaded(files, str(folder))
     tables = read_tables(files, options.table)
+    kinds = _sort_by_format(files)
+    readable = {*chain(*kinds.values(), filter(is_npz, files))}
+    layout = match_layout(root, kinds[_DICOM], [*filter(readable.__contains__, files)], options)
     try:
-        data = _import_labels(root, files, tables, options)
+        data = _import_labels(root, files, kinds, tables, options, layout)
         if data.rows and data.id_column == "file":
             cases = ImageFolder(root, files, {}).select_images(
                 root / row["file"] for row in data.rows
             )
-            data = add_origins(data, TableReader(cases, tables, options, data.is_dicom))
+            data = add_origins(data, TableReader(cases, tables, options, data.is_dicom), layout)
     except DataError as error:
         for path in {Path(table.name) for table in tables} - {options.table}:
             error.where = error.where.replace(str(path), f"{root}: {name_table(path)}")
         raise
     if data.use in ("images", "labelled_volumes"):
         data = replace(data, rows=[*_list_files_of_folders(data, files)])
+    if layout and data.is_dicom and options.has_field("patient") and not options.patient_column:
+        check_dicom_patients_are_whole(layout, kinds[_DICOM])
     _check_options_are_used(data, tables, options)
     unused = [Path(table.name) for table in tables if Path(table.name) not in data.tables]
     unused += [file for file in files if _is_unreadable_table(file, data)]
-    data = _count_unused_files(replace(data, unused_tables=unused), files)
-    if data.is_unlabelled and not options.task:
-        _check_has_no_masks(data)
-    return data
+    return _count_unused_files(replace(data, unused_tables=unused), files)
 
 
 def _import_labels(
-    root: Path, files: Sequence[Path], tables: Sequence[Table], options: ImportOptions
+    root: Path,
+    files: Sequence[Path],
+    kinds: _Kinds,
+    tables: Sequence[Table],
+    options: ImportOptions,
+    layout: StatedLayout | None,
 ) -> ImportedData:
-    kinds = _sort_by_format(files)
-    pictures = kinds[_PICTURE]
+    """Choose the format of the cases, and import them with their classes, boxes or masks."""
     scans = [*kinds[_DICOM], *kinds[_VOLUME]]
     archives = [*filter(is_npz, files)]
-    if archives and not scans and len(pictures) <= STRAY_FILES:
+    if archives and not scans and len(kinds[_PICTURE]) <= STRAY_FILES:
         if len(archives) == 1:
             return import_archive(archives[0], options)
-        kinds[_PICTURE] = archives
+        kinds = {**kinds, _PICTURE: archives}
+    named = _select_named_files(kinds, tables, options, layout)
+    stated = {file for own in named.values() for file in own} if layout else None
+
+    def read_folder(candidates: Sequence[Path], is_dicom: bool = False) -> TableReader:
+        # For a segmentation, `classes` can name folders of masks.
+        classes = () if options.allows("segmentation") else options.classes
+        folder = list_image_folder(root, files, candidates, classes, stated)
+        return TableReader(folder, tables, options, is_dicom)
+
     # Try the layouts of masks first, because they may mix formats.
-    if options.allows("segmentation"):
+    if options.allows("segmentation") and not options.masks:
         nnunet = [f.parent for f in files if f.name == NNUNET_FILE and is_nnunet_folder(f.parent)]
-        if len(nnunet) == 1 and not options.labels:
+        if len(nnunet) == 1 and not (options.labels or layout):
             return import_nnunet(root, nnunet[0])
-        if scans and (data := import_volume_masks(root, files, scans, tables, options)):
+        if scans and (data := import_volume_masks(read_folder(scans), scans)):
             return data
-    kind = _choose_format(kinds, options, str(root))
-    if kind == _PICTURE:
-        folder = list_image_folder(root, files, options.classes)
-        return import_pictures(TableReader(folder, tables, options))
-    return import_scans(root, files, kinds[kind], tables, options)
+    kind = _choose_format(named, options, str(root))
+    reader = read_folder([file for file in kinds[kind] if not is_npz(file)], kind == _DICOM)
+    data = _import_stated_labels(reader, layout, kind) if layout else None
+    data = data or (
+        import_pictures(reader) if kind == _PICTURE else import_scans(reader, named[kind])
+    )
+    if data.use in ("images", "coco_boxes"):
+        data = measure_pictures(data, reader.folder)
+    data = _check_inputs_are_no_masks(data, reader)
+    return replace(data, left_out={**reader.folder.left_out, **data.left_out})
+
+
+def _select_named_files(
+    kinds: _Kinds, tables: Sequence[Table], options: ImportOptions, layout: StatedLayout | None
+) -> _Kinds:
+    """Keep the files that `--files` matches, or the formats of those that a named table lists."""
+    if layout:
+        return {
+            kind: [f for f in own if layout.find_fields(f) is not None and f not in layout.masks]
+            for kind, own in kinds.items()
+        }
+    names = set()
+    for table in tables:
+        if Path(table.name) == options.table:
+            column = options.columns.get("file") or "file"
+            columns = [column] if column in table.columns else table.columns
+            names = {PureWindowsPath(cells[c]).name for _, cells in table.lines for c in columns}
+    listed = {kind for kind, own in kinds.items() if any(file.name in names for file in own)}
+    return {kind: own if kind in listed or not listed else [] for kind, own in kinds.items()}
+
+
+def _import_stated_labels(
+    reader: TableReader, layout: StatedLayout, kind: str
+) -> ImportedData | None:
+    """Import the masks or classes that the templates give, or None if the task needs others."""
+    options = reader.options
+    if options.masks and options.allows("segmentation"):
+        rows = layout.list_mask_rows(has_names=kind == _PICTURE)
+        data = ImportedData("volumes", layout.root, "in --masks", rows, is_dicom=reader.is_dicom)
+        return (
+            add_picture_structures(data, options.classes)
+            if kind == _PICTURE
+            else add_structures(data)
+        )
+    if not options.has_field("label") or options.task not in (None, "classification"):
+        return None
+    rows = [
+        {"file": format_cell(layout.root, case), "label": fields["label"]}
+        for case, fields in layout.cases.items()
+    ]
+    return ImportedData(
+        _SOURCES[kind], layout.root, "in {label} of --files", rows, is_dicom=reader.is_dicom
+    )
+
+
+def _check_inputs_are_no_masks(data: ImportedData, reader: TableReader) -> ImportedData:
+    """Ask before files that look like masks become inputs. Stated inputs get only a note.
+
+    Raises:
+        DataError: E335, also if many masks fit no image, because they may be the labels
+    """
+    found = reader.folder.found
+    inputs = {data.path / row.get("file", "") for row in data.rows if row.get("mask") != ""}
+    inputs.update(file for file in reader.folder.images if not inputs.isdisjoint(file.parents))
+    suspects = inputs & {*found.masks, *found.doubtful}
+    is_stated = reader.folder.is_stated or reader.options.table
+    own_masks = [m for image in inputs for m in found.images.get(image, ()) if m in inputs]
+    if own_masks or (suspects and not is_stated):
+        problem = f"{len(suspects):,} of the inputs look like segmentation masks: are they inputs?"
+        fix = STATE_THE_PATHS
+        if is_stated:
+            fix = "match them by --masks, leave them out, or name their folder in --classes"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=fix)
+    is_guessed = not (reader.options.masks or reader.options.labels or data.tables)
+    if data.use == "volumes" and is_guessed and 2 * len(found.doubtful) >= len(inputs):
+        problem = f"{len(found.doubtful):,} further masks fit no image: which masks are to be used?"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=STATE_THE_PATHS)
+    if suspects:
+        problem = f"{len(suspects):,} inputs look like segmentation masks, and are used as stated"
+        data = data.add_note(codes.AMBIGUOUS_LAYOUT, problem)
+    return data
 
 
 def _list_files_of_folders(data: ImportedData, files: Sequence[Path]) -> Iterator[Row]:
@@ -135,7 +234,7 @@ def _list_files_of_folders(data: ImportedData, files: Sequence[Path]) -> Iterato
         if own is None:
             yield row
             continue
-        shared = {**row, "patient": row.get("patient") or row["file"]}
+        shared = {**row}
         if has_pictures:
             shared["study"] = row.get("study") or row["file"]
         yield from (shared | {"file": format_cell(data.path, file)} for file in own)
@@ -155,7 +254,7 @@ def _check_is_downloaded(files: Sequence[Path], where: str) -> None:
         raise summarize_faults(faults)
 
 
-def _sort_by_format(files: Sequence[Path]) -> dict[str, list[Path]]:
+def _sort_by_format(files: Sequence[Path]) -> _Kinds:
     others = [f for f in files if not (is_image(f) or is_volume_file(f) or is_text_file(f))]
     # Open the first files, to cover one whole patient, and a sample of the rest.
     opened = {*others[: 3 * SAMPLED_FILES], *sample_evenly(others, SAMPLED_FILES)}
@@ -170,25 +269,21 @@ def _sort_by_format(files: Sequence[Path]) -> dict[str, list[Path]]:
     }
 
 
-def _choose_format(kinds: Mapping[str, Sequence[Path]], options: ImportOptions, where: str) -> str:
+def _choose_format(kinds: _Kinds, options: ImportOptions, where: str) -> str:
     """Return the folder's main file format, ignoring a few stray files of other formats."""
     most = max(map(len, kinds.values()))
     strays = {kind: min(STRAY_FILES, STRAY_SHARE * most) for kind in kinds}
     strays[_PICTURE] = STRAY_SHARE * most
     main = [kind for kind, files in kinds.items() if len(files) > strays[kind]]
-    wanted = {"images": _PICTURE, "dicom": _DICOM, "labelled_volumes": _VOLUME}.get(
-        options.source or ""
-    )
-    if wanted and kinds[wanted]:
-        return wanted
+    for kind, source in _SOURCES.items():
+        if source == options.source and kinds[kind]:
+            return kind
     if len(main) == 1:
         return main[0]
-    if options.task == "segmentation" and _VOLUME in main:
-        return _VOLUME
     if main:
         counts = " and ".join(format_count(len(kinds[kind]), kind) for kind in main)
         problem = f"the folder mixes {counts}"
-        fix = "give a folder with one format, or add --task segmentation for volume files"
+        fix = "state the files to use, as in --files 'scans/{id}.nii.gz', or name their table"
     else:
         problem = "the folder contains no images, DICOM or NIfTI files"
         fix = "unpack archives other than zip; for other formats see docs/how-to/data.md"
@@ -201,13 +296,13 @@ def _check_options_are_used(
     """Refuse a result that ignores something which the user has stated.
 
     Raises:
-        DataError: E333 for another task, E334 for an unused column, E306 for an unused pattern
+        DataError: E333 for another task, E334 for an unused column
     """
     where = str(data.path)
     sources = {"detection": ("coco_boxes", "dicom_boxes"), "segmentation": ("volumes",)}
     if options.task in sources and data.use not in sources[options.task]:
         labels = "masks" if options.task == "segmentation" else "boxes"
-        fix = "docs/how-to/folders.md shows the layouts, and how to write a table of the cases"
+        fix = STATE_THE_PATHS if labels == "masks" else "docs/how-to/folders.md shows the layouts"
         problem = f"found no {labels} that could be paired with the images"
         raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
     used = [name for table in tables if Path(table.name) in data.tables for name in table.columns]
@@ -215,27 +310,6 @@ def _check_options_are_used(
         problem = f"no table that describes the cases has a column {name}"
         fix = suggest_name(name, used) if used else "--file-column names the column of the files"
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
-    if options.patient_pattern and not data.patient_pattern:
-        problem = "the cases have no paths in which to search for patients"
-        fix = "remove the option"
-        raise DataError(codes.PATIENT_IDENTITY, problem, where="--patient-pattern", fix=fix)
-
-
-def _check_has_no_masks(data: ImportedData) -> None:
-    """Raise E335 if the only labels of the images are masks that could not be paired with them."""
-    reasons = [
-        reason
-        for file, reason in data.left_out.items()
-        if reason == MASK or find_matching_word(file.name, MASK_WORD)
-    ]
-    if len(reasons) > STRAY_FILES:
-        problem = (
-            f"{len(reasons):,} files seem to be masks, but cannot be paired with one image each"
-        )
-        fix = f"{STATE_THE_PAIRS}; or add --task classification to enter classes instead"
-        if _OTHER_FORMAT in reasons:
-            fix = f"convert them to the format of the images, {fix}"
-        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=fix)
 
 
 def _is_unreadable_table(file: Path, data: ImportedData) -> bool:

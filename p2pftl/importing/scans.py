@@ -18,9 +18,6 @@ from p2pftl.data.dicom.patient_ids import identify_patients
 from p2pftl.data.dicom.voc_files import read_voc_slice_annotations
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.manifest import list_table_paths
-from p2pftl.data.path_names import MASK_WORD, find_matching_word
-from p2pftl.data.tables import Table
-from p2pftl.data.volumes.formats import is_volume_file
 from p2pftl.importing.imported_data import ImportedData, sample_evenly
 from p2pftl.importing.layouts.class_folders import MAX_CLASSES, ClassFolders, guess_class_folders
 from p2pftl.importing.layouts.label_tables import TableReader
@@ -33,7 +30,6 @@ from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.volume_masks import (
     import_dicom_masks,
     import_volume_pairs,
-    list_scan_folder,
 )
 
 SAMPLED_FILES = 200  # DICOM headers that are read
@@ -44,22 +40,18 @@ _FEW_MASKS = DataWarning(
 _VOC_NAME = re.compile(r"(?i)\d+(\.\d+)+(_\d+)?\.xml")
 
 
-def import_scans(
-    root: Path,
-    files: Sequence[Path],
-    scans: Sequence[Path],
-    tables: Sequence[Table],
-    options: ImportOptions,
-) -> ImportedData:
+def import_scans(reader: TableReader, scans: Sequence[Path]) -> ImportedData:
     """Look for labels in a table, then for boxes or masks, and finally for class folders.
 
     Args:
-        scans: the DICOM files or else the volume files among `files`
+        scans: the DICOM files or else the volume files of the folder
 
     Raises:
         DataError: E301 without a CT slice, E335 for an ambiguous layout; E3xx for unusable labels
     """
-    is_dicom = not is_volume_file(scans[0])
+    options = reader.options
+    root = reader.folder.root
+    is_dicom = reader.is_dicom
     sample = [ListedFile(file, "") for file in sample_evenly(scans, SAMPLED_FILES) if is_dicom]
     headers = FolderReader("skip", assume_hu=True).read_headers(sample)
     if is_dicom and not headers:
@@ -67,15 +59,16 @@ def import_scans(
         fix = "give a folder of CT series; convert MR or PET to NIfTI first"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=str(root), fix=fix)
     finds_boxes = is_dicom and options.allows("detection")
-    box_tables = [Path(one.name) for one in tables if finds_boxes and has_box_columns(one.columns)]
-    tables = [one for one in tables if Path(one.name) not in box_tables]
-    reader = TableReader(list_scan_folder(root, files, scans), tables, options, is_dicom)
+    box_tables = [one for one in reader.tables if finds_boxes and has_box_columns(one.columns)]
+    reader = replace(reader, tables=[one for one in reader.tables if one not in box_tables])
     labelled = [] if options.task in ("detection", "segmentation") else list_label_tables(reader)
     data = None
     if not labelled and finds_boxes:
-        data = _import_boxes(root, files, scans, box_tables, options)
+        data = _import_boxes(
+            root, reader.folder.files, scans, [Path(one.name) for one in box_tables], options
+        )
     if not (labelled or data) and options.allows("segmentation"):
-        data = (import_dicom_masks if is_dicom else import_volume_pairs)(root, scans, options)
+        data = import_dicom_masks(reader, scans) if is_dicom else import_volume_pairs(reader)
     by_folder = _find_class_folders(reader, headers)
     has_few_masks = data and 2 * sum(bool(row["mask"]) for row in data.rows) < len(data.rows)
     if data and (options.task or options.labels or not (has_few_masks and by_folder)):
@@ -86,8 +79,7 @@ def import_scans(
         data = import_label_tables(reader, use, labelled, by_folder)
     else:
         data = import_other_labels(reader, use, by_folder)
-    left_out = reader.folder.left_out
-    return replace(data, is_dicom=is_dicom, left_out=left_out, notes=[*data.notes, *notes])
+    return replace(data, is_dicom=is_dicom, notes=[*data.notes, *notes])
 
 
 def _find_class_folders(reader: TableReader, headers: Sequence[ListedSlice]) -> ClassFolders | None:
@@ -95,7 +87,7 @@ def _find_class_folders(reader: TableReader, headers: Sequence[ListedSlice]) -> 
 
     DICOM and volume files usually lie in patient folders, so doubtful folders have no labels.
     """
-    found = guess_class_folders(reader.folder, reader.options.folders, find_patients=False)
+    found = guess_class_folders(reader.folder)
     labels = found.labels
     sizes = found.count_images()
     if len(sizes) < 2 or found.question:
@@ -117,9 +109,7 @@ def _find_class_folders(reader: TableReader, headers: Sequence[ListedSlice]) -> 
         names = {name for _, name in pairs}
         share_names = len(names) < len(pairs) and len(names) <= MAX_CLASSES
         are_patients = share_names or found.look_like_patient_folders()
-    has_masks = any(find_matching_word(name, MASK_WORD) for name in sizes)
-    is_doubtful = are_patients or has_masks or min(sizes.values()) < 2
-    return None if is_doubtful and not reader.options.folders else found
+    return None if are_patients or min(sizes.values()) < 2 else found
 
 
 def _import_boxes(

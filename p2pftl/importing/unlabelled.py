@@ -10,11 +10,11 @@ from p2pftl.data.files import describe_file_by_position
 from p2pftl.data.findings import SkipReason, WarningCollector
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.npz_file import is_npz, read_array_shapes
-from p2pftl.data.path_names import is_image, list_parent_folder_names, normalise_path
+from p2pftl.data.path_names import is_image, normalise_path
 from p2pftl.data.volumes.picture_cases import list_array_rows
 from p2pftl.data.volumes.volume_reader import VolumeFiles
 from p2pftl.importing.layouts.image_folder import MASK
-from p2pftl.importing.layouts.mask_pairs import pair_masks
+from p2pftl.importing.layouts.masks import find_masks
 
 _OTHER_FILE = SkipReason(codes.UNREADABLE_IMAGE, "left out: neither pictures nor .npz files")
 
@@ -23,8 +23,8 @@ def list_pictures_to_segment(path: Path, notes: WarningCollector) -> list[Volume
     """List the pictures in a folder or file, and count the masks and other files in `notes`."""
     root = normalise_path(path)
     files = list_table_paths(str(root)) if is_folder(root) else [root]
-    folders = list_parent_folder_names(root, filter(is_image, files))
-    wanted = pair_masks(folders, str(path)) or folders
+    found = find_masks([*filter(is_image, files)])
+    wanted = found.images.keys() | found.doubtful
     notes.totals["files"] += len(files)
     pictures = []
     for number, file in enumerate(files, 1):

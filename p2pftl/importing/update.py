@@ -6,7 +6,6 @@ import json
 import os
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -14,18 +13,19 @@ from typing import Any
 import yaml
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError, UsageError
+from p2pftl.core.errors import UsageError
 from p2pftl.data.import_record import is_imported
 from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.importing.case_files import (
-    add_new_cases,
-    list_differences,
+    Choice,
+    TableChange,
     name_case_file,
     read_recorded_options,
-    write_cases,
+    update_cases,
     write_text,
 )
-from p2pftl.importing.imported_data import ImportedData, Row
+from p2pftl.importing.columns import drop_unusable_columns
+from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.options import ImportOptions, Task
 from p2pftl.importing.recognition import import_folder
 from p2pftl.scenario.load import expand_data_paths
@@ -40,6 +40,7 @@ _TASKS: dict[str | None, Task | None] = {
     "coco_boxes": "detection",
     None: None,  # a twin in site.yaml
 }
+_LAYOUT_KEYS = {"folders", "group_pattern"}
 _Section = Mapping[str, Any]
 
 
@@ -48,37 +49,45 @@ class Update:
     """The result of importing one data folder.
 
     Attributes:
-        added: the rows that `case_file` has gained
         changed_keys: the keys that were set or removed in the YAML file
-        changed_rows: the number of rows that were completed, or changed by an option
     """
 
     data: ImportedData
     case_file: Path
-    added: list[Row]
+    change: TableChange
     changed_keys: list[str]
-    changed_rows: int = 0
 
 
-def import_data(file: Path, options: ImportOptions) -> Iterator[Update]:
-    """Write or extend the table of each data folder in a scenario or in a site's site.yaml.
+def import_data(
+    file: Path, options: ImportOptions, choice: Choice | None = None
+) -> Iterator[Update]:
+    """Write or update the table of each data folder in a scenario or in a site's site.yaml.
 
     If a table is new, the YAML file is changed to read it. Its comments and other keys stay.
 
     Args:
         options: these win over the options of the first import, and over the file's keys
+        choice: see `update_cases`
 
     Raises:
         UsageError: E613 if the file names no data that need a table, E601 if it cannot be written
-        DataError: the errors of `import_folder` and `add_new_cases`
+        DataError: the errors of `import_folder` and `update_cases`
     """
-    sections = dict(_list_sections(expand_data_paths(read_document(file)).value))
+    values = expand_data_paths(read_document(file)).value
+    sections = dict(_list_sections(values))
     if not sections:
         problem = "the file names no folder of pictures, volumes or DICOM files with labels"
         fix = "give a scenario of your own data, or a site's site.yaml"
         raise UsageError(codes.INVALID_OPTIONS, problem, where=str(file), fix=fix)
     for key_path, section in sections.items():
-        yield _import_section(file, key_path, section, options)
+        yield _import_section(file, key_path, section, options, choice, _list_columns(values))
+
+
+def _list_columns(values: _Section) -> list[str]:
+    """Return the columns that a scenario uses as covariates or subgroups."""
+    sections = {"covariates": values.get("model"), "subgroups": values.get("evaluate")}
+    lists = (one.get(key) for key, one in sections.items() if isinstance(one, dict))
+    return [str(name) for own in lists if isinstance(own, list | dict) for name in own]
 
 
 def _list_sections(values: _Section) -> Iterator[tuple[tuple[str, ...], _Section]]:
@@ -101,7 +110,12 @@ def _list_sections(values: _Section) -> Iterator[tuple[tuple[str, ...], _Section
 
 
 def _import_section(
-    file: Path, key_path: tuple[str, ...], section: _Section, given: ImportOptions
+    file: Path,
+    key_path: tuple[str, ...],
+    section: _Section,
+    given: ImportOptions,
+    choice: Choice | None,
+    columns: list[str],
 ) -> Update:
     # Find the data folder, and the table that the section reads so far.
     paths = {
@@ -114,14 +128,29 @@ def _import_section(
         labels = paths.pop("path")
     root = paths.get("path") or (labels or file).parent
     stated = {key: value for key, value in vars(given).items() if value}
+    if given.has_field("label"):
+        stated.setdefault("labels", None)
     if labels and is_imported(labels):
-        return _extend_table(labels, paths.get("path"), stated)
+        recorded_root, recorded = read_recorded_options(labels)
+        options = replace(recorded, **stated)
+        data = drop_unusable_columns(
+            import_folder(paths.get("path", recorded_root), options), columns
+        )
+        if data.use != recorded.source or options.has_targets != recorded.has_targets:
+            problem = "the data now have another kind of labels than this table"
+            fix = "give the table's task by --task, or start another scenario by `p2pftl new`"
+            raise UsageError(codes.INVALID_OPTIONS, problem, where=str(labels), fix=fix)
+        return Update(data, labels, update_cases(data, labels, options, choice), [])
+    if (removed := sorted(_LAYOUT_KEYS & {*section})) and not given.files:
+        problem = f"a template has replaced the key {removed[0]}"
+        fix = "add --files, as in '{label}/{patient}_{id}.png'"
+        raise UsageError(codes.INVALID_OPTIONS, problem, where=str(file), fix=fix)
     options = replace(_read_options(section, labels), **stated)
-    data = import_folder(root, options)
+    data = drop_unusable_columns(import_folder(root, options), columns)
     case_file = name_case_file(data, file.with_name("-".join([file.stem, *key_path[1:][-1:]])))
     if not data.rows:
         raise UsageError(codes.INVALID_OPTIONS, "these data need no table", where=str(root))
-    changes: dict[str, object] = dict.fromkeys({"folders", "group_pattern", "site_by"} & {*section})
+    changes: dict[str, object] = dict.fromkeys({*_LAYOUT_KEYS, "site_by"} & {*section})
     if "block" in section and any(row.get("patient") for row in data.rows):
         changes["block"] = None
     if "path" not in paths:
@@ -133,48 +162,20 @@ def _import_section(
     text = file.read_text("utf-8-sig")
     for key, value in changes.items():
         text = _set_key(text, key_path, key, value)
-    if is_imported(case_file):  # an earlier import, whose edits must not be lost
-        added, _ = add_new_cases(data, case_file, options)
-    else:
-        write_cases(data, case_file, options)
-        added = [*data.rows]
+    change = update_cases(data, case_file, options, choice)
     write_text(file.resolve(), text, file.stat().st_mode & 0o777)
-    return Update(data, case_file, added, [*changes])
-
-
-def _extend_table(table: Path, root: Path | None, stated: dict[str, Any]) -> Update:
-    """Add the new files to an imported table, and apply the `stated` options to all its rows."""
-    recorded_root, recorded = read_recorded_options(table)
-    options = replace(recorded, **stated)
-    if "patient_column" in stated:
-        options = replace(options, patient_pattern=stated.get("patient_pattern"))
-    data = import_folder(root or recorded_root, options)
-    earlier = data
-    if options != recorded:
-        with suppress(DataError):  # the options may answer a question about the new files
-            earlier = import_folder(data.path, recorded)
-    if data.use != recorded.source or data.keys.get("targets") != earlier.keys.get("targets"):
-        problem = "the data now have another kind of labels than this table"
-        fix = "give the table's task by --task, or start another scenario by `p2pftl new`"
-        raise UsageError(codes.INVALID_OPTIONS, problem, where=str(table), fix=fix)
-    added, changed = add_new_cases(data, table, options, () if earlier is data else earlier.rows)
-    if not data.boxes:
-        data = replace(data, notes=[*data.notes, *list_differences(data, table)])
-    return Update(data, table, added, [], changed)
+    return Update(data, case_file, change, [*changes])
 
 
 def _read_options(section: _Section, labels: Path | None) -> ImportOptions:
     """Translate the keys of a data source, including removed ones, into options."""
     use = section.get("use")
     targets = tuple(section.get("targets") or ())
-    has_one_image = section.get("one_image_per_patient") or section.get("files_per_patient") == 1
     return ImportOptions(
         task="multilabel" if targets else _TASKS[use],
         labels=labels,
-        folders=None if labels else section.get("folders"),
         label_columns=targets,
         site_column="scanner_model" if section.get("site_by") == "scanner" else None,
-        patient_pattern=".+" if has_one_image else section.get("group_pattern"),
         classes=tuple(map(str, section.get("classes") or ())),
         source=use,
     )

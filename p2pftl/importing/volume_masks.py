@@ -10,44 +10,27 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.grouping import collect_values
-from p2pftl.data.path_names import is_image, list_parent_folder_names
-from p2pftl.data.tables import Table
+from p2pftl.data.path_names import is_image
 from p2pftl.data.volumes.cases import Case
 from p2pftl.data.volumes.dicom_masks import list_structure_names
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.formats import get_stem, is_volume_file, name_mask_file, read_label_maps
 from p2pftl.data.volumes.volume_finder import IMAGE_NAME, VOLUME_FILE, VolumeFinder
 from p2pftl.importing.imported_data import ImportedData, format_cell, sample_evenly
-from p2pftl.importing.layouts.image_folder import MASK, ImageFolder
 from p2pftl.importing.layouts.label_tables import TableReader
-from p2pftl.importing.layouts.volume_pairs import find_volume_masks, pair_volumes
-from p2pftl.importing.options import ImportOptions
-from p2pftl.importing.picture_masks import list_imported_cases
+from p2pftl.importing.picture_masks import list_found_pairs, list_imported_cases
 
 SAMPLED_CASES = 8  # cases whose masks are read
 SEARCHED_FILES = 600  # DICOM files among which a mask is looked for, to cover one whole patient
 _OUTLINE = re.compile(r"(?i)body|external|skin|couch.*")  # would cover the organs inside
 
 
-def list_scan_folder(root: Path, files: Sequence[Path], scans: Sequence[Path]) -> ImageFolder:
-    """List DICOM and volume files like pictures, and set aside those that are named as masks."""
-    volumes = [*filter(is_volume_file, scans)]
-    masks = dict.fromkeys(find_volume_masks(_find_common_folder(root, scans), volumes), MASK)
-    images = [scan for scan in scans if scan not in masks]
-    return ImageFolder(root, files, list_parent_folder_names(root, images), masks)
-
-
-def import_volume_masks(
-    root: Path,
-    files: Sequence[Path],
-    scans: Sequence[Path],
-    tables: Sequence[Table],
-    options: ImportOptions,
-) -> ImportedData | None:
+def import_volume_masks(reader: TableReader, scans: Sequence[Path]) -> ImportedData | None:
     """Import the scans that a table pairs with masks, or volume files in a folder per patient.
 
     Both layouts may mix DICOM and volume files. The result is None for any other layout.
@@ -55,52 +38,38 @@ def import_volume_masks(
     Raises:
         DataError: E335 for an unclear table; E3xx if no sampled mask is readable
     """
-    reader = TableReader(list_scan_folder(root, files, scans), tables, options)
     if paired := [one for one in reader.candidates if "mask" in one.sources]:
         data = reader.import_tables("volumes", paired)
-        if any(is_image(Path(row["file"])) for row in data.rows):
-            return None
-        return _add_structures(data)
-    if options.labels or not any(map(is_volume_file, scans)):
+        return (
+            None if any(is_image(Path(row["file"])) for row in data.rows) else add_structures(data)
+        )
+    if reader.options.labels or reader.folder.is_stated or not any(map(is_volume_file, scans)):
         return None
-    return _import_patient_folders(root, scans)
+    return _import_patient_folders(reader.folder.root, scans)
 
 
-def import_dicom_masks(
-    root: Path, files: Sequence[Path], options: ImportOptions
-) -> ImportedData | None:
+def import_dicom_masks(reader: TableReader, files: Sequence[Path]) -> ImportedData | None:
     """Import DICOM series beside RTSTRUCT or SEG files, or return None without such files.
 
     Unless each patient has a folder, each series gets the masks whose headers refer to it.
     """
     searched = {*files[:SEARCHED_FILES], *sample_evenly(files, SEARCHED_FILES)}
     masks = {file for file in searched if identify_dicom_file(file).name in ("RTSTRUCT", "SEG")}
-    if options.labels or not masks:
+    if reader.options.labels or not masks:
         return None
+    root = reader.folder.root
     return _import_patient_folders(root, files) or _pair_by_references(root)
 
 
-def import_volume_pairs(
-    root: Path, files: Sequence[Path], options: ImportOptions
-) -> ImportedData | None:
-    """Import volume files whose masks have their names or folders, or return None without any.
+def import_volume_pairs(reader: TableReader) -> ImportedData | None:
+    """Import the volume files for which masks were found, or return None without any.
 
     Raises:
         DataError: E335 if several folders hold masks of the same volumes
     """
-    if options.table:
-        return None
-    base = _find_common_folder(root, files)
-    rows = [
-        {
-            "file": format_cell(root, base / image),
-            "mask": format_cell(root, *map(base.joinpath, own)),
-        }
-        for image, own in pair_volumes(base, files, options.labels).items()
-    ]
-    if not rows:
-        return None if options.labels else _import_patient_folders(root, files, depth=2)
-    return _add_structures(ImportedData("volumes", root, "paired by their names or sizes", rows))
+    rows = list_found_pairs(reader)
+    data = ImportedData("volumes", reader.folder.root, "paired by their names", rows)
+    return add_structures(data) if any(row["mask"] for row in rows) else None
 
 
 def _pair_by_references(root: Path) -> ImportedData:
@@ -115,32 +84,36 @@ def _pair_by_references(root: Path) -> ImportedData:
         }
         for folder, series in folders.items()
     ]
-    return _add_structures(ImportedData("volumes", root, "paired by their DICOM headers", rows))
+    return add_structures(ImportedData("volumes", root, "paired by their DICOM headers", rows))
 
 
-def _import_patient_folders(
-    root: Path, scans: Sequence[Path], depth: int = 1
-) -> ImportedData | None:
-    """Import one subfolder per case with a volume and masks, or return None without them.
-
-    Args:
-        depth: the level of the cases' folders, which is 2 below patients or sites
-    """
-    base = _find_common_folder(root, scans)
-    paths = (scan.relative_to(base).parts for scan in scans)
-    names = {"/".join(parts[:depth]) for parts in paths if len(parts) > depth}
+def _import_patient_folders(root: Path, scans: Sequence[Path]) -> ImportedData | None:
+    """Import one subfolder per case with a volume and masks, or return None without them."""
+    base = Path(os.path.commonpath([*{scan.parent for scan in scans}]))
+    names = {scan.relative_to(base).parts[0] for scan in scans if scan.parent != base}
     folders = [base / name for name in sorted(names, key=natural_sort_key)]
     cases = [Case("", folder, folder, "") for folder in folders[:SAMPLED_CASES]]
     if sum(map(_has_volume_and_masks, cases)) < 2:  # some may lack masks
         return None
     rows = [dict.fromkeys(("file", "mask"), format_cell(root, folder)) for folder in folders]
     is_dicom = not all(map(is_volume_file, scans))
-    data = ImportedData("volumes", root, "in a folder per patient", rows, is_dicom=is_dicom)
-    return _add_structures(data)
+    data = ImportedData("volumes", root, "in a folder for each case", rows, is_dicom=is_dicom)
+    return add_structures(data)
 
 
-def _add_structures(data: ImportedData) -> ImportedData:
-    """Add the structures that a sample of the masks has."""
+def add_structures(data: ImportedData) -> ImportedData:
+    """Add the structures that a sample of the masks of volumes has.
+
+    Raises:
+        DataError: E335 if a volume has several masks of one name, which would be merged; E3xx if
+            no sampled mask is readable
+    """
+    for row in data.rows:
+        names = [get_stem(Path(mask)) for mask in row["mask"].split(";")]
+        if len({*names}) < len(names) and not data.tables and not names[0].endswith(".dcm"):
+            problem = "the volumes have several masks of one name: which ones are to be used?"
+            fix = "name one folder of masks by --masks and --files, or by --labels FOLDER"
+            raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=fix)
     sampled = sample_evenly(list_imported_cases(data), SAMPLED_CASES)
     contoured = _list_structures_of_readable_cases(sampled)
     counts = Counter(name for own in contoured for name in own)
@@ -224,9 +197,3 @@ def _list_structures(case: Case, masks: Mapping[Path, str], separate: set[str]) 
         else:
             names.add(name_mask_file(file).lower())
     return {name for name in names if not _OUTLINE.fullmatch(name)}
-
-
-def _find_common_folder(root: Path, files: Sequence[Path]) -> Path:
-    """Return the deepest folder that holds all `files`."""
-    common = Path(os.path.commonpath(list({file.parent for file in files})))
-    return common if common.is_relative_to(root) else root

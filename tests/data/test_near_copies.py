@@ -41,11 +41,11 @@ DOUBLED = [*ORIGINALS, *map(compress, ORIGINALS)]
 def list_images(
     root: Path, images: Sequence[np.ndarray], copies_at: str = "x,", **keys: Any
 ) -> Catalogue:
-    """List one patient per image. `copies_at` is the site and split from the 21st image on."""
-    text = "file,label,patient,site,split\n"
+    """List images without patients. `copies_at` is the site and split from the 21st image on."""
+    text = "file,label,site,split\n"
     for k, pixels in enumerate(images):
         Image.fromarray(pixels).save(root / f"{k}.png")
-        text += f"{k}.png,{k % 2},{k},{'x,' if k < 20 else copies_at}\n"
+        text += f"{k}.png,{k % 2},{'x,' if k < 20 else copies_at}\n"
     return Images(manifest=table(root, text), size=16, **keys).list_samples({}, 0)
 
 
@@ -64,7 +64,7 @@ def test_near_duplicate_search_finds_exactly_the_edited_copies_of_images() -> No
 
 def test_near_duplicate_images_share_a_split_in_simulation_and_deployment(tmp_path: Path) -> None:
     catalogue = merge_near_copies(list_images(tmp_path, DOUBLED))
-    assert [note[:14] for note in catalogue.notes] == ["E305 20 of 40 "]
+    assert catalogue.notes[-1].startswith("E305 20 of 40 ")
     at_site = list_images(tmp_path, DOUBLED)
     assert count_patients(at_site) == 40
     shards = split_into_shards(catalogue, ["a", "b"], Iid(), 0.3, 0.2, 1).values()
@@ -78,7 +78,7 @@ def test_near_duplicates_in_predefined_test_set_are_reported_but_not_regrouped(
 ) -> None:
     catalogue = merge_near_copies(list_images(tmp_path, DOUBLED[:25], "x,test"))
     assert count_patients(catalogue) == 25
-    assert [note.startswith("E305 5 of 5 test ") for note in catalogue.notes] == [True]
+    assert catalogue.notes[-1].startswith("E305 5 of 5 test ")
 
 
 def test_near_duplicate_images_at_two_sites_count_as_one_patient_with_a_warning(
@@ -149,7 +149,7 @@ def test_near_duplicates_across_predefined_splits_share_a_cross_validation_fold(
     assert sorted(tested) == np.flatnonzero(labels).tolist()
 
 
-def test_near_duplicate_dicom_slices_merge_their_patients_unless_slices_are_empty(
+def test_near_duplicate_dicom_slices_merge_no_patients_and_are_reported_unless_empty(
     tmp_path: Path,
 ) -> None:
     slices = [one.astype(np.int16) for one in DOUBLED]
@@ -158,4 +158,6 @@ def test_near_duplicate_dicom_slices_merge_their_patients_unless_slices_are_empt
     for k, hu in enumerate(slices):
         save(make_slice(hu, k), tmp_path / f"{k}.dcm")
         text += f"{k}.dcm,{k % 2}\n"
-    assert count_patients(list_folder(tmp_path, manifest=write_table(tmp_path, text))) == 10
+    catalogue = list_folder(tmp_path, manifest=write_table(tmp_path, text))
+    assert count_patients(merge_near_copies(catalogue)) == 11
+    assert any(note.startswith("E305 2 of 11 ") for note in catalogue.notes)

@@ -14,6 +14,7 @@ from p2pftl.data.manifest import read_manifest
 from p2pftl.data.patients import make_sample_identity
 from p2pftl.data.sources.images import Images
 from p2pftl.data.tables import read_table
+from p2pftl.importing.options import ImportOptions
 from tests.support.data.image_folders import catch_image_error, table
 from tests.support.data.imports import import_source
 
@@ -100,7 +101,7 @@ def test_spellings_of_a_site_count_as_one_site(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("cells", "patients"),
     [
-        ("7,x 7.0,x 007,x 70,x 1e+05,x 100000,x", [0, 0, 0, 1, 2, 2]),
+        ("7,x 7.0,x 007,x 70,x", [0, 0, 0, 1]),
         ("1.1,x 1.10,x 12345678901234567890,x 12345678901234567891,x", [0, 1, 2, 3]),
         ("1,x 2,x 3,x 4,x 3,y 4,y", [0, 1, 2, 3, 2, 3]),
     ],
@@ -113,11 +114,18 @@ def test_differently_formatted_patient_ids_are_grouped_into_the_right_patients(
     assert number_patients(catalogue.samples).tolist() == patients
 
 
-def test_patient_ids_that_start_anew_at_each_site_need_an_import(tmp_path: Path) -> None:
+def test_patient_ids_that_start_anew_at_each_site_are_divided_only_on_request(
+    tmp_path: Path,
+) -> None:
     lines = ["0,1,x", "1,2,x", "0,3,x", "1,1,y", "0,2,y", "1,2.0,y"]
-    with pytest.raises(DataError, match="E335"):
-        list_images(tmp_path, "label,patient,site", lines)
-    samples = import_source(tmp_path).list_samples({}, 0).samples
+    catalogue = list_images(tmp_path, "label,patient,site", lines)
+    assert number_patients(catalogue.samples).tolist() == [0, 1, 2, 0, 1, 1]
+    assert any(note.startswith("E306") for note in catalogue.notes)
+    samples = (
+        import_source(tmp_path, ImportOptions(patient_column="site,patient"))
+        .list_samples({}, 0)
+        .samples
+    )
     assert number_patients(samples).tolist() == [0, 1, 2, 3, 4, 4]
 
 

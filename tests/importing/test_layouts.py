@@ -85,10 +85,10 @@ def invoke(*words):
     return result.output
 
 
-def run_and_evaluate(name, suffix=""):
+def run_and_evaluate(name, suffix="", *options):
     """Run `new` and `run` on a folder, and `evaluate` on `name + suffix`. Return the results."""
     changes = [f"--set={change}" for change in (*SMALL, "rounds=2", "local_baseline=false")]
-    invoke("new", name, "--data", name)
+    invoke("new", name, "--data", name, *options)
     invoke("run", f"{name}.yaml", "--executor=local", "--no-report", f"--out={name}-run", *changes)
     model = min(Path(f"{name}-run/models").glob("*.safetensors"))
     invoke("evaluate", str(model), name + suffix, f"--out={name}-scores")
@@ -179,7 +179,9 @@ def test_training_on_messy_csv_export_gives_same_scores_as_clean_label_table(
         write_images(root, radiographs, "{n}.png")
         write_file(root / "labels.csv", "\r\n".join(lines))
     layouts.add_dirt(DATA)
-    assert run_and_evaluate("data", ".yaml") == run_and_evaluate("clean", ".yaml")
+    column = "Patient ID" if ";" in header else "patient_id"
+    answer = ("--patient-column", f"site,{column}")
+    assert run_and_evaluate("data", ".yaml", *answer) == run_and_evaluate("clean", ".yaml")
 
 
 def test_generated_config_reports_mask_files_and_skips_damaged_image():
@@ -410,9 +412,12 @@ def test_hospital_without_training_data_gives_error_as_twin_and_warning_if_not_h
         build_federation(load_scenario(path, swapped))
 
 
-def test_generated_config_keeps_hospitals_with_overlapping_patient_ids_separate():
+def test_ids_that_restart_at_each_hospital_count_as_the_user_answers():
     write_images(DATA, PICTURES, "{n}.png")
     lines = [f"{n}.png,{n % 2},{'abc'[n // 12]},{n % 12}" for n in range(36)]
     write_file(DATA / "labels.csv", "\n".join(["file,label,hospital,patient_id", *lines]))
-    assert [*build_starter().shards] == ["a", "b", "c"]
-    assert "36 patients" in write_starter_scenario("other", data=DATA).found
+    with pytest.raises(DataError, match=r"E335 .*--patient-column"):
+        build_starter()
+    for answer, count in (("site,patient_id", 36), ("patient_id", 12)):
+        options = ImportOptions(patient_column=answer)
+        assert f"of {count} patients" in write_starter_scenario(f"s{count}", DATA, options).found

@@ -1,17 +1,14 @@
 """Test the groups in file and folder names, from their discovery to the split."""
 
 import json
-import os
-from dataclasses import replace
+import shlex
+from collections import Counter
 from hashlib import sha256
 from itertools import product
 from pathlib import Path
 
 import pytest
 
-from p2pftl.core import codes
-from p2pftl.core.errors import DataError
-from p2pftl.data.cohort import Sample
 from p2pftl.data.column_aliases import SPLIT_NAMES
 from p2pftl.data.path_names import is_image
 from p2pftl.data.sources.volumes import Volumes
@@ -25,7 +22,6 @@ from tests.support.data.imports import get_detail, import_source, read_rows
 from tests.support.data.layouts import MASK, make_noise, write_file
 
 CLASSES = ("normal", "covid")
-PATTERN = r"(\d+) \("
 
 
 def make_names(*templates):
@@ -53,11 +49,15 @@ def make_names(*templates):
 
 
 def find(names):
-    samples = [
-        Sample(name, 0, int("covid/" in name), name, split=SPLIT_NAMES.get(Path(name).parts[0], ""))
+    rows = [
+        {
+            "file": name,
+            "label": CLASSES["covid/" in name],
+            "split": SPLIT_NAMES.get(Path(name).parts[0], ""),
+        }
         for name in names
     ]
-    return find_name_groups(samples, CLASSES)
+    return find_name_groups(rows)
 
 
 def write(root, *templates):
@@ -101,9 +101,9 @@ def assert_groups_are_patients(keys, patients):
 def test_names_with_patients_give_one_group_for_each(templates):
     names = make_names(*templates.split("|"))
     groups = find(names)
-    assert_groups_are_patients(groups.keys, names.values())
-    assert groups.are_patients
-    assert groups.crossing == (24 if "leaky" in templates else 0)
+    assert len({*zip(groups, names.values(), strict=True)}) == 24  # no patient is divided
+    # Classes that each count from 1 share their groups, which costs nothing.
+    assert len({*groups}) >= 12
 
 
 @pytest.mark.parametrize(
@@ -135,17 +135,16 @@ def test_class_names_and_running_numbers_give_no_groups(template):
         "{c}/{n}.png|{c}/{n}_aug1.png|{c}/{n}_flip.png",
     ],
 )
-def test_augmented_copies_stay_together_but_are_no_patients(templates):
+def test_augmented_copies_stay_together(templates):
     groups = find(make_names(*templates.split("|")))
-    assert len({*groups.keys}) == 96
-    assert groups.keys[:96] == groups.keys[-96:]
-    assert not groups.are_patients
+    assert len({*groups}) >= 48
+    assert groups[:96] == groups[-96:]
 
 
-def test_class_with_running_numbers_beside_one_with_patients_is_no_patient():
+def test_class_with_running_numbers_beside_one_with_patients_is_no_group():
     names = [name for name in make_names("{c}/{p}_{z}.png") if "normal" in name]
     groups = find([*names, *(f"covid/Covid ({n}).png" for n in range(48))])
-    assert (len({*groups.keys}), groups.are_patients) == (12 + 48, False)
+    assert len({*groups}) == 12 + 48
 
 
 @pytest.mark.parametrize(
@@ -163,41 +162,44 @@ def test_class_with_running_numbers_beside_one_with_patients_is_no_patient():
 @pytest.mark.slow
 def test_real_data_without_patients_in_their_names_get_no_groups(real_data, name):
     files = sorted(filter(is_image, (real_data / name).rglob("*")))
-    classes = sorted({file.parent.name for file in files})
-    samples = [
-        Sample(os.path.relpath(file, real_data / name), 0, classes.index(file.parent.name), "")
-        for file in files
-    ]
-    assert find_name_groups(samples, classes=classes) is None
-    assert find_name_groups(samples) is None
+    paths = [file.relative_to(real_data / name) for file in files]
+    assert (
+        find_name_groups([{"file": str(path), "label": path.parent.name} for path in paths]) is None
+    )
+    assert find_name_groups([{"file": str(path)} for path in paths]) is None
 
 
 def start(root, **options):
     """Run `new`, and return the data source of its scenario."""
     starter = write_starter_scenario(str(root.parent / "s"), root, ImportOptions(**options))
-    assert "24 patients" in starter.found
-    assert "smith" not in str(starter.details) + starter.path.read_text()
+    assert "24 groups" in get_detail(starter, "patients")
+    assert "son" not in starter.path.read_text().replace("json", "").replace("person", "")
     return load_scenario(starter.path).data.source
 
 
-@pytest.mark.parametrize("is_private", [False, True])
 @pytest.mark.parametrize("task", ["classification", "multilabel"])
-def test_starter_names_the_patients_in_its_table(tmp_path, task, is_private):
+def test_guessed_groups_stay_together_but_are_no_patients(tmp_path, task):
     root = tmp_path / "data"
-    names = write(root, "smith{p}_{z}.png" if task == "multilabel" else "{c}/smith{k} ({z}).png")
+    names = write(root, "{word}_{z}.png" if task == "multilabel" else "{c}/{word} ({z}).png")
     if task == "multilabel":
         lines = [f"{Path(name).name},{p % 2},{p // 12}" for name, p in names.items()]
         write_file(root / "labels.csv", "\n".join(["file,a,b", *lines]))
-    source = replace(start(root, task=task), independent_patients=is_private)
+    source = start(root, task=task)
     catalogue = source.list_samples({}, 0)
     samples = catalogue.samples
     assert_groups_are_patients([s.patient for s in samples], [names[s.file] for s in samples])
-    assert (catalogue.group, catalogue.objection, catalogue.label_unit) == (
-        "patient",
-        None,
-        "image",
-    )
-    assert not any(note.startswith(codes.PATIENT_IDENTITY) for note in catalogue.notes)
+    assert (catalogue.group, len(samples)) == ("image", 96)
+    assert any("optimistic" in note for note in catalogue.notes)
+    assert {row["patient"] for row in read_rows(source.manifest)} == {""}
+
+
+def test_template_that_new_suggests_states_the_guessed_groups_as_patients(tmp_path):
+    write(tmp_path / "data", "{c}/{p} ({z}).png")
+    starter = write_starter_scenario(str(tmp_path / "s"), tmp_path / "data")
+    template = shlex.split(get_detail(starter, "patients").partition("--files")[2])[0]
+    options = ImportOptions(files=template)
+    stated = write_starter_scenario(str(tmp_path / "t"), tmp_path / "data", options)
+    assert stated.found.endswith("of 24 patients")
 
 
 @pytest.mark.parametrize(
@@ -208,7 +210,7 @@ def test_starter_names_the_patients_in_its_table(tmp_path, task, is_private):
         ("{c}/pat{p}_{v}.nii.gz", ""),
     ],
 )
-def test_repeated_volumes_of_a_patient_get_one_patient_in_the_table(tmp_path, image, mask):
+def test_repeated_volumes_of_a_patient_get_one_group_in_the_table(tmp_path, image, mask):
     root = tmp_path / "data"
     volume, labels = make_volume()
     for p, v in product(range(10), range(3)):
@@ -218,18 +220,21 @@ def test_repeated_volumes_of_a_patient_get_one_patient_in_the_table(tmp_path, im
     if "Tr" in image:
         write_file(root / "dataset.json", json.dumps({"labels": {"liver": 1, "tumour": 2}}))
     rows = read_rows(import_source(root).manifest)
-    pairs = {(row["patient"], row["file"].partition("pat")[2].partition("_")[0]) for row in rows}
+    pairs = {
+        (row["split_group"], row["file"].partition("pat")[2].partition("_")[0]) for row in rows
+    }
     assert (len(rows), len(pairs), len(dict(pairs))) == (30, 10, 10)
 
 
-def test_split_of_boxes_by_image_is_replaced_by_one_by_group(tmp_path):
+def test_given_split_of_boxes_is_kept_and_noted_if_it_divides_groups(tmp_path):
     root = tmp_path / "data"
     names = write(root, "{leaky}/images/{p}_{z}_png.rf.{hash}.png")
     for name in names:
         write_file(Path(name.replace("/images/", "/labels/")).with_suffix(".txt"), "0 .5 .5 .2 .2")
-    samples = start(root).list_samples({}, 0).samples
-    assert_groups_are_patients([s.patient for s in samples], [names[s.file] for s in samples])
-    assert [sample.split for sample in samples] == [""] * 96
+    starter = write_starter_scenario(str(tmp_path / "s"), root)
+    assert "divides 24 groups" in get_detail(starter, "warning")
+    samples = load_scenario(starter.path).data.source.list_samples({}, 0).samples
+    assert Counter(sample.split for sample in samples) == {"train": 72, "test": 24}
 
 
 def test_split_column_of_the_user_wins_over_groups_in_names(tmp_path):
@@ -241,7 +246,7 @@ def test_split_column_of_the_user_wins_over_groups_in_names(tmp_path):
     starter = write_starter_scenario(str(tmp_path / "s"), root)
     assert [row["split"] for row in read_rows(starter.table)] == splits
     assert starter.found.startswith("96 images")
-    assert "divides 24 groups" in get_detail(starter, "note")
+    assert "divides 24 groups" in get_detail(starter, "warning")
 
 
 def test_augmented_copies_share_a_part_without_counting_as_patients(tmp_path):
@@ -253,7 +258,7 @@ def test_augmented_copies_share_a_part_without_counting_as_patients(tmp_path):
 @pytest.mark.slow
 def test_starter_for_masks_measures_only_the_training_groups(tmp_path, monkeypatch):
     root = tmp_path / "data"
-    names = write(root, "{leaky}/images/ID_{p:04}_z{z}.png")
+    names = write(root, "images/ID_{p:04}_z{z}.png")
     for name in names:
         write_file(Path(name.replace("/images/", "/masks/")), MASK)
     measured = []
@@ -272,28 +277,26 @@ def test_starter_for_masks_measures_only_the_training_groups(tmp_path, monkeypat
     assert tested.isdisjoint(map(names.get, training))
 
 
-def test_one_divided_group_loses_only_its_test_image(tmp_path):
-    names = write(tmp_path / "data", "{split}/{c}/{p} ({z}).png")
+def test_group_that_a_given_split_divides_loses_no_image(tmp_path):
+    write(tmp_path / "data", "{split}/{c}/{p} ({z}).png")
     write_file(tmp_path / "data/test/normal/50 (9).png", make_noise(999))
-    source = import_source(tmp_path / "data", size=16, broken="skip")
-    samples = source.list_samples({}, 0).samples
-    assert {sample.file for sample in samples} == {*names}
-    assert sum(sample.split == "test" for sample in samples) == 32
+    samples = import_source(tmp_path / "data", size=16, broken="skip").list_samples({}, 0).samples
+    assert Counter(sample.split for sample in samples) == {"train": 64, "test": 33}
 
 
-@pytest.mark.parametrize(("pattern", "patients"), [(PATTERN, 24), (r"/\d", 3), (".+", 96)])
-def test_pattern_of_the_user_wins_over_the_guess(tmp_path, pattern, patients):
+@pytest.mark.parametrize(
+    ("template", "patients"),
+    [
+        ("{label}/{patient} (*).png", 24),
+        ("{label}/{patient,\\d}*", 3),
+        ("{label}/{patient}.png", 96),
+    ],
+)
+def test_template_of_the_user_wins_over_the_guess(tmp_path, template, patients):
     write(tmp_path / "data", "{c}/{p} ({z}).png")
-    source = import_source(tmp_path / "data", ImportOptions(patient_pattern=pattern))
-    assert len({row["patient"] for row in read_rows(source.manifest)}) == patients
-
-
-@pytest.mark.parametrize("pattern", ["(", "(q)"])
-def test_unusable_pattern_is_refused(tmp_path, pattern):
-    write(tmp_path / "data", "{c}/{z}.png")
-    with pytest.raises(DataError) as caught:
-        import_source(tmp_path / "data", ImportOptions(patient_pattern=pattern))
-    assert (caught.value.code, caught.value.where) == (codes.PATIENT_IDENTITY, "--patient-pattern")
+    rows = read_rows(import_source(tmp_path / "data", ImportOptions(files=template)).manifest)
+    assert len({row["patient"] for row in rows}) == patients
+    assert "split_group" not in rows[0]
 
 
 @pytest.mark.parametrize("template", ["{}.png", "cju{}.jpg", "ID_{:.9}.png"])

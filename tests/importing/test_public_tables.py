@@ -69,12 +69,13 @@ def test_split_lists_and_spreadsheets_are_named_as_unused(tmp_path):
     assert {table.name for table in unused} == {"test_list.txt", "patients.xlsx"}
 
 
-def test_patient_folder_in_train_and_test_is_one_patient(tmp_path):
+def test_stated_patient_folder_in_train_and_test_is_one_patient(tmp_path):
     for split, patients in (("train", range(16)), ("test", range(14, 24))):
         for p in patients:
             file = tmp_path / f"data/{split}/{'ab'[p % 2]}/patient{p}/0.png"
             write_file(file, make_noise(p + 100 * len(split)))
-    samples = import_source(tmp_path / "data", broken="skip").list_samples({}, 0).samples
+    options = ImportOptions(files="{split}/{label}/{patient}/0.png")
+    samples = import_source(tmp_path / "data", options, broken="skip").list_samples({}, 0).samples
     assert len({sample.patient for sample in samples}) == 24
     assert sum(sample.split == "test" for sample in samples) == 8
 

@@ -199,7 +199,7 @@ def test_starter_scenario_reports_coverage_of_partial_label_csv():
     starter = write_starter_scenario("mine", data=DATA)
     assert starter.found.startswith("10 images")
     assert get_detail(starter, "left out").startswith("6 of 16 files")
-    assert "each counted as one patient" in starter.found
+    assert "without stated patients" in starter.found
 
 
 def write_folders(folders):
@@ -209,7 +209,7 @@ def write_folders(folders):
 
 def test_starter_scenario_reports_folder_depth_of_sites_and_classes():
     write_folders("siteA/0 siteA/1 siteB/0 siteB/1 siteC/0")
-    assert "scanner/class" in get_detail(write_starter_scenario("mine", data=DATA), "labels")
+    assert "'{site}/{label}/{id}.png'" in dict(write_starter_scenario("mine", DATA).layout)["files"]
     assert plan_starter()[1].classes == ("0", "1")
 
 
@@ -226,32 +226,26 @@ def test_starter_scenario_reports_folder_depth_of_sites_and_classes():
         "HAM_images_part_1 HAM_images_part_2",
         "patient1 patient2 patient3",
         "Smith Jones Miller Brown Davis",
+        "ct_scans lung_masks",
     ],
 )
 def test_starter_scenario_does_not_infer_classes_from_ambiguous_folders(folders):
     write_folders(folders)
-    with pytest.raises(DataError, match=r"E335.*\?.*--folders"):
-        write_starter_scenario("mine", data=DATA)
-
-
-@pytest.mark.parametrize("folders", ["images annotations", "ct_scans lung_masks"])
-def test_starter_scenario_does_not_take_image_and_mask_folders_for_classes(folders):
-    write_folders(folders)
-    with pytest.raises(DataError, match=r"E330.*not a mask"):
+    with pytest.raises(DataError, match=r"E335.*\?.*--files"):
         write_starter_scenario("mine", data=DATA)
 
 
 @pytest.mark.parametrize(
-    ("folders", "levels", "classes"),
+    ("folders", "template", "classes"),
     [
-        ("a b c d e", "class", 5),
-        slow("east/a east/b west/a west/b", "scanner/class", 2),
-        slow(" ".join(f"{k}/{'ab'[k % 2]}" for k in range(10)), "patient/class", 2),
+        ("a b c d e", "{label}/*", 5),
+        slow("east/a east/b west/a west/b", "{site}/{label}/*", 2),
+        slow(" ".join(f"{k}/{'ab'[k % 2]}" for k in range(10)), "{patient}/{label}/*", 2),
     ],
 )
-def test_new_command_reads_ambiguous_folders_as_option_says(folders, levels, classes):
+def test_new_command_reads_ambiguous_folders_as_option_says(folders, template, classes):
     write_folders(folders)
-    CliRunner().invoke(app, ["new", "mine", "--data", str(DATA), "--folders", levels])
+    CliRunner().invoke(app, ["new", "mine", "--data", str(DATA), "--files", template])
     scenario = load_without_download(Path("mine.yaml"))
     compile_plan(scenario)
     assert len(scenario.data.source.list_samples({}, 0).classes) == classes
@@ -259,7 +253,8 @@ def test_new_command_reads_ambiguous_folders_as_option_says(folders, levels, cla
 
 @pytest.mark.parametrize("count", [3, 8])
 def test_starter_scenario_does_not_mistake_patient_volume_folders_for_classes(count):
-    write_volumes(SECRET + "{}/t1.nii.gz", SECRET + "{}/liver.nii.gz", count)
+    write_volumes(SECRET + "{}/t1.nii.gz", count=count)
+    write_volumes(SECRET + "{}/t2.nii.gz", count=count)
     starter = write_starter_scenario("mine", data=DATA)
     assert "without labels" in starter.found
     assert {row["label"] for row in read_rows(starter.table)} == {""}
@@ -370,7 +365,8 @@ def test_new_command_asks_for_label_csv_for_unlabelled_pacs_export():
     result = CliRunner().invoke(app, ["new", "mine", "--data", str(DATA)])
     assert result.exit_code == 0
     assert all(word in result.output for word in ("8 cases", "column label of mine.csv"))
-    assert SECRET not in result.output
+    # Only the example of the template shows a path.
+    assert [line.split()[0] for line in result.output.splitlines() if SECRET in line] == ["files"]
     rows = read_rows("mine.csv")
     write_rows("mine.csv", [row | {"label": CLASSES["clear" not in row["file"]]} for row in rows])
     assert count_patients(compile_plan(load_without_download(Path("mine.yaml"))).catalogue) == 8

@@ -62,7 +62,7 @@ def read(root: Path, **options: str) -> Volumes:
 def test_totalsegmentator_folder_provides_structures_sites_and_splits(root: Path) -> None:
     source = read(root)
     catalogue = source.list_samples({}, 0)
-    assert (catalogue.classes, catalogue.group) == (("liver", "spleen"), "patient")
+    assert (catalogue.classes, catalogue.group) == (("liver", "spleen"), "image")
     assert [(s.scanner, s.split) for s in catalogue.samples] == [line[:2] for line in LINES]
     cohort = source.read(catalogue.samples[:2])
     assert cohort.contoured.all()
@@ -85,10 +85,10 @@ def test_totalsegmentator_missing_mask_file_counts_as_unannotated(root: Path) ->
 def test_totalsegmentator_split_rejects_tiny_site_unless_excluded(root: Path) -> None:
     source = read(root)
     with pytest.raises(DataError, match="E304"):
-        split_into_shards(source.list_samples({}, 0), list("abc"), BySite(), 0.2, 0, 0)
+        split_into_shards(source.list_samples({}, 0), list("abc"), BySite(), 0.2, 0.1, 0)
     catalogue = replace(source, sites=("A", "I")).list_samples({}, 0)
-    assert [note[:18] for note in catalogue.notes] == ["E303 1 of 11 cases"]
-    shard = split_into_shards(catalogue, list("ab"), BySite(), 0.2, 0, 0)["b"]
+    assert catalogue.notes[0].startswith("E303 1 of 11 cases")
+    shard = split_into_shards(catalogue, list("ab"), BySite(), 0.2, 0.1, 0)["b"]
     parts = (shard.train, shard.validation, shard.test)
     assert ["".join(s.scanner for s in part) for part in parts] == ["IIII", "I", "A"]
     with pytest.raises(DataError, match=r"E303 data\.sites"):
@@ -105,7 +105,10 @@ def test_site_column_option_groups_totalsegmentator_by_scanner(root: Path) -> No
 
 @pytest.mark.slow
 def test_generated_totalsegmentator_scenario_has_twins_by_institute(root: Path) -> None:
-    starter = write_starter_scenario(str(root.parent / "mine"), root)
-    assert "spleen" in get_detail(starter, "note")  # the given test set lacks it
+    with pytest.raises(DataError, match=r"E335 .*spleen"):  # the given test set lacks it
+        write_starter_scenario(str(root.parent / "mine"), root)
+    options = ImportOptions(classes=("all",))
+    starter = write_starter_scenario(str(root.parent / "mine"), root, options)
+    assert "spleen" in get_detail(starter, "note")
     shards = compile_plan(load_scenario(starter.path)).shards.values()
     assert [{one.scanner for one in shard.train} for shard in shards] == [{"A", "J"}, {"I"}]

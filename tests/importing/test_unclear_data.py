@@ -17,15 +17,18 @@ from tests.support.data.layouts import MASK, make_noise, write_file
     ],
     ids=["DRIVE", "PH2"],
 )
-def test_unpaired_masks_stop_the_import_until_a_table_pairs_them(tmp_path, layout):
+def test_masks_without_a_telling_name_are_no_inputs_and_a_table_chooses_among_them(
+    tmp_path, layout
+):
     image, *masks = layout
     data = tmp_path / "data"
     for k in range(4):
         write_file(data / image.format(k), make_noise(k))
         for mask in masks:
             write_file(data / mask.format(k), MASK)
-    with pytest.raises(DataError, match=r"E335 .*file,mask"):
-        import_folder(data, ImportOptions())
+    rows = import_folder(data, ImportOptions()).rows
+    assert [row["file"] for row in rows] == [image.format(k) for k in range(4)]
+    assert rows[0]["mask"] == ";".join(mask.format(0) for mask in masks)
     lines = [f"{image},{masks[0]}".format(k) for k in range(4)]
     write_file(tmp_path / "pairs.csv", "\n".join(["file,mask", *lines]))
     imported = import_folder(data, ImportOptions(labels=tmp_path / "pairs.csv"))

@@ -1,4 +1,4 @@
-"""`p2pftl import` adds new files to a table, and converts scenarios that relied on a guess."""
+"""`p2pftl import` keeps a table up to date, and converts scenarios that relied on a guess."""
 
 import json
 from pathlib import Path
@@ -38,6 +38,12 @@ def invoke(*words):
     return result.output
 
 
+def refuse(*words):
+    result = CliRunner().invoke(app, words)
+    assert result.exit_code == 2, result.output
+    return result.output
+
+
 def list_samples(name="s.yaml"):
     return load_scenario(Path(name)).data.source.list_samples({}, 0)
 
@@ -67,21 +73,33 @@ def test_run_reports_new_files_until_they_are_imported(image, label, content):
     assert "added 0 cases" in invoke("import", "s.yaml")
 
 
-def test_import_keeps_edits_and_applies_renamings_to_new_rows():
+def test_import_keeps_edits_and_repeats_none_in_new_rows():
     write("{c}/p{p}_{z}.png")
-    invoke("new", "s", "--data", "data")
-    rows = read_rows("s.csv")[1:]
+    invoke("new", "s", "--data", "data", "--files", "{label}/{patient}_{id}.png")
+    rows = read_rows("s.csv")
     for row in rows:
         row["label"] = row["label"].replace("well", "healthy")
         row["patient"] = row["patient"].replace("p4", "p2")
-        row["split"] = "test" if row["patient"] in ("p2", "p3") else "train"
+        row["site"] = "north"
         row["age"] = "50"
     write_rows("s.csv", rows)
     write_file(Path("data/well/p4_7.png"), make_noise(99))
     invoke("import", "s.yaml")
     *kept, added = read_rows("s.csv")
     assert kept == rows
-    assert [*added.values()] == ["well/p4_7.png", "healthy", "p2", "", "test", ""]
+    assert [*filter(None, added.values())] == ["well/p4_7.png", "well", "p4"]
+
+
+def test_excluded_case_stays_out_but_a_missing_row_comes_back():
+    write("{c}/p{p}_{z}.png")
+    invoke("new", "s", "--data", "data")
+    deleted, excluded, *rows = read_rows("s.csv")
+    write_rows("s.csv", [excluded | {"exclude": "yes"}, *rows])
+    assert "added 1 case" in invoke("import", "s.yaml")
+    files = {Path(sample.file).name for sample in list_samples().samples}
+    assert len(files) == 23
+    assert Path(deleted["file"]).name in files
+    assert Path(excluded["file"]).name not in files
 
 
 def test_masks_that_arrive_in_the_folders_of_patients_are_never_cases():
@@ -102,18 +120,15 @@ def write_own_table(patients):
     Path("data/cases.csv").write_text("\n".join(["file,diagnosis,method,family", *lines]))
 
 
-def test_options_of_a_later_import_change_all_cells_that_were_not_edited():
+def test_options_of_a_later_import_change_the_table():
     write("p{p}_{z}.png")
     write_own_table(range(12))
     invoke("new", "s", "--data", "data")
-    rows = read_rows("s.csv")
-    rows[0]["patient"] = "mine"
-    write_rows("s.csv", rows)
     output = invoke("import", "s.yaml", "--label-column", "method", "--patient-column", "family")
     rows = read_rows("s.csv")
     assert "changed 24 rows" in output
     assert {row["label"] for row in rows} == {"x", "y"}
-    assert {row["patient"] for row in rows} == {"mine", *(f"f{k}" for k in range(6))}
+    assert {row["patient"] for row in rows} == {f"f{k}" for k in range(6)}
 
 
 def test_later_import_for_another_task_is_refused():
@@ -125,40 +140,16 @@ def test_later_import_for_another_task_is_refused():
     assert Path("s.csv").read_text() == before
 
 
-def test_line_that_arrives_after_its_file_fills_all_empty_cells():
+def test_file_gets_its_row_once_the_own_table_has_a_line_for_it():
     write("p{p}_{z}.png")
     write_own_table(range(12))
     invoke("new", "s", "--data", "data", "--patient-column", "family")
     write("p{p}_{z}.png", [12])
-    invoke("import", "s.yaml")
-    write_own_table(range(14))  # the files of the last patient have not arrived
+    assert "2 of 26 files" in invoke("import", "s.yaml")
+    write_own_table(range(13))
     invoke("import", "s.yaml")
     rows = read_rows("s.csv")
     assert [(row["label"], row["patient"]) for row in rows[24:]] == [("well", "f6")] * 2
-    write("p{p}_{z}.png", [13])
-    assert "added 2 cases" in invoke("import", "s.yaml")
-
-
-def test_new_file_of_a_known_patient_gets_the_site_that_the_user_has_entered():
-    write("{c}/p{p}_{z}.png")
-    invoke("new", "s", "--data", "data")
-    write_rows("s.csv", [row | {"site": "at " + row["patient"]} for row in read_rows("s.csv")])
-    write_file(Path("data/well/p4_7.png"), make_noise(99))
-    invoke("import", "s.yaml")
-    assert read_rows("s.csv")[-1]["site"] == "at p4"
-
-
-def test_new_boxes_get_the_category_that_the_user_has_renamed():
-    write("p{p}_{z}.png")
-    write("p{p}_{z}.txt", content="0 .5 .5 .4 .4")
-    invoke("new", "s", "--data", "data")
-    document = json.loads(Path("s.coco.json").read_text())
-    document["categories"][0]["name"] = "nodule"
-    Path("s.coco.json").write_text(json.dumps(document))
-    write("p{p}_{z}.png", [12])
-    write("p{p}_{z}.txt", [12], "0 .3 .3 .2 .2")
-    invoke("import", "s.yaml")
-    assert json.loads(Path("s.coco.json").read_text())["categories"] == document["categories"]
 
 
 def test_import_keeps_edited_boxes():
@@ -175,18 +166,6 @@ def test_import_keeps_edited_boxes():
     updated = json.loads(Path("s.coco.json").read_text())
     assert updated["annotations"][:23] == document["annotations"]
     assert [box["image_id"] for box in updated["annotations"][23:]] == [25, 26]
-
-
-@pytest.mark.parametrize(("template", "label"), [("{c}/{p}{z}.png", "well"), ("{p}{z}.png", "")])
-def test_new_file_that_the_own_table_lacks_gets_its_folder_or_an_empty_label(template, label):
-    write(template)
-    files = sorted(Path("data").rglob("*.png"))
-    lines = [f"{file.relative_to('data')},{int(file.stem[:-1]) % 2}" for file in files]
-    write_file(Path("data/labels.csv"), "\n".join(["file,label", *lines[1:]]))
-    invoke("new", "s", "--data", "data")
-    write(template, [12])
-    assert ("to do" in invoke("import", "s.yaml")) == (not label)
-    assert [row["label"] for row in read_rows("s.csv")[23:]] == [label] * 2
 
 
 @pytest.mark.slow
@@ -207,12 +186,13 @@ def test_mask_that_arrives_later_completes_its_row():
         "data:\n  use: images  # mine\n  path: data\n  group_pattern: 'x(\\d+)_'  # a\n  size: 16",
     ],
 )
-def test_older_scenario_names_the_import_which_keeps_its_pattern_and_comments(data):
+def test_older_scenario_names_the_import_which_takes_a_template_and_keeps_comments(data):
     write("{c}/x{p}_{z}.png", range(4))  # too few patients for a guess
     Path("s.yaml").write_text(f"{data}\n{REST}")
     with pytest.raises(ScenarioError, match="p2pftl import"):
         list_samples()
-    invoke("import", "s.yaml")
+    assert "--files" in refuse("import", "s.yaml")
+    invoke("import", "s.yaml", "--files", "{label}/x{patient}_{id}.png")
     assert len({sample.patient for sample in list_samples().samples}) == 4
     scenario = load_scenario(Path("s.yaml"))
     assert (scenario.rounds, scenario.data.source.size) == (2, 16)
@@ -241,7 +221,7 @@ def test_site_imports_the_folder_of_each_twin():
     write("download/{c}/p{p}_{z}.png")
     twins = {"ct-01": {"path": str(Path("data").absolute())}}
     create_site(Path("site"), {"name": "a", "via": ["b"], "twins": twins})
-    invoke("import", "site/site.yaml")
+    invoke("import", "site/site.yaml", "--files", "download/{label}/{patient}_{id}.png")
     rows = read_rows(open_site(Path("site")).config.twins["ct-01"].manifest)
     assert (len(rows), len({row["patient"] for row in rows})) == (24, 12)
 
@@ -276,20 +256,93 @@ def test_declared_folder_levels_are_refused_until_they_are_imported():
     Path("s.yaml").write_text(REST + "data: {use: images, path: data, folders: patient/class}")
     with pytest.raises(ScenarioError, match="p2pftl import"):
         list_samples()
-    invoke("import", "s.yaml")
+    invoke("import", "s.yaml", "--files", "{patient}/{label}/{id}.png")
     catalogue = list_samples()
     assert catalogue.classes == ("ill", "well")
     assert len({sample.patient for sample in catalogue.samples}) == 12
 
 
-@pytest.mark.parametrize("name", ["well", "healthy"])
-def test_label_corrected_in_the_users_table_is_reported_but_a_renamed_class_is_not(name):
+def replace_text(file, old, new):
+    text = Path(file).read_text()
+    assert old in text
+    Path(file).write_text(text.replace(old, new))
+
+
+def start_with_own_table():
     write("p{p}_{z}.png")
     write_own_table(range(12))
+    invoke("new", "s", "--data", "data", "--patient-column", "family")
+
+
+def count_cases():
+    """Count the images, the images of the class `ill`, and the patients."""
+    samples = list_samples().samples
+    ill = sum(sample.label == 0 for sample in samples)
+    return len(samples), ill, len({sample.patient for sample in samples})
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "counts"),
+    [
+        ("p2_0.png,well", "p2_0.png,ill", (24, 13, 6)),
+        (",f1", ",f0", (24, 12, 5)),
+        ("p2_0.png,well,y,f1\n", "", (23, 12, 6)),
+    ],
+    ids=["label", "patient", "deleted line"],
+)
+def test_corrected_own_table_stops_a_run_and_reaches_the_study_by_import(old, new, counts):
+    start_with_own_table()
+    replace_text("data/cases.csv", old, new)
+    with pytest.raises(DataError, match=r"E337.*p2pftl import"):
+        list_samples()
+    invoke("import", "s.yaml")
+    assert count_cases() == counts
+
+
+@pytest.mark.parametrize("stem", ["p2_0", "p12_0"], ids=["corrected", "added"])
+def test_changed_box_file_stops_a_run_and_reaches_the_study_by_import(stem):
+    write("p{p}_{z}.png", range(13))
+    write("p{p}_{z}.txt", content="0 .5 .5 .4 .4")
     invoke("new", "s", "--data", "data")
-    Path("s.csv").write_text(Path("s.csv").read_text().replace("well", name))
-    assert "E334" not in invoke("import", "s.yaml")
-    own = Path("data/cases.csv")
-    own.write_text(own.read_text().replace("p2_0.png,well", "p2_0.png,ill"))
-    output = invoke("import", "s.yaml")
-    assert all(text in output for text in ("1 of 24 rows", "label", "line 6", "E334"))
+    write_file(Path(f"data/{stem}.txt"), "0 .5 .5 .25 .25")
+    with pytest.raises(DataError, match="E337"):
+        list_samples()
+    invoke("import", "s.yaml")
+    list_samples()
+    boxes = [box["bbox"] for box in json.loads(Path("s.coco.json").read_text())["annotations"]]
+    assert boxes.count([30, 24, 20, 16]) == 1
+
+
+@pytest.mark.parametrize(
+    ("choice", "counts"), [("--keep", (24, 12, 5)), ("--replace", (24, 13, 6))]
+)
+def test_edited_table_with_a_corrected_source_lists_the_rows_and_needs_a_choice(choice, counts):
+    start_with_own_table()
+    replace_text("s.csv", ",f5", ",f4")
+    assert count_cases() == (24, 12, 5)
+    replace_text("data/cases.csv", "p2_0.png,well", "p2_0.png,ill")
+    edited = Path("s.csv").read_text()
+    output = refuse("import", "s.yaml")
+    assert all(text in output for text in ("E337", "label in 1 line (6)", "patient in 4 lines"))
+    assert Path("s.csv").read_text() == edited
+    with pytest.raises(DataError, match="E337"):
+        list_samples()
+    invoke("import", "s.yaml", choice)
+    assert count_cases() == counts
+
+
+def test_edits_that_were_kept_survive_every_later_import():
+    start_with_own_table()
+    replace_text("s.csv", ",f5", ",f4")
+    for count in (13, 14):
+        write("p{p}_{z}.png", range(count))
+        write_own_table(range(count))
+        invoke("import", "s.yaml")
+    assert count_cases() == (28, 14, 6)
+
+
+def test_ids_that_a_spreadsheet_has_rounded_are_refused():
+    start_with_own_table()
+    replace_text("s.csv", ",f5", ",2.02400E+11")
+    with pytest.raises(DataError, match=r"E306.*lost digits"):
+        list_samples()

@@ -1,12 +1,9 @@
 """Test that `p2pftl new` pairs volumes and masks in the layouts of public downloads."""
 
-from pathlib import Path
-
 import numpy as np
 import pytest
 
 from p2pftl.core.errors import DataError
-from p2pftl.importing.layouts.volume_pairs import pair_volumes
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.recognition import import_folder
 from tests.support.cases import slow
@@ -14,12 +11,17 @@ from tests.support.data.ct_volume import make_volume, write_rtstruct, write_seg,
 from tests.support.data.mask_pictures import start_source, write_volume
 
 
-def pair(*templates, folder=None):
-    files = [Path(one.format(k, half=k // 2, rest=k % 2)) for one in templates for k in range(4)]
-    return [
-        (str(image), *map(str, masks))
-        for image, masks in pair_volumes(Path(), files, folder).items()
-    ]
+def write(root, image, *masks):
+    for k in range(4):
+        hu, labels = make_volume(k)
+        for template in (image, *masks):
+            path = root / template.format(k, half=k // 2, rest=k % 2)
+            write_volume(path, hu if template == image else labels)
+
+
+def pair(root, **options):
+    rows = import_folder(root, ImportOptions(**options)).rows
+    return [(row["file"], row["mask"]) for row in rows if row.get("mask")]
 
 
 @pytest.mark.parametrize(
@@ -30,25 +32,30 @@ def pair(*templates, folder=None):
         ("volume_pt{half}/volume-{}.nii", "segmentations/segmentation-{}.nii"),
         ("Patient_{0}/Patient_{0}.nii.gz", "Patient_{}/GT.nii.gz"),
         ("COVID-19-CT-Seg_20cases/case_{}.nii.gz", "Lung_Mask/case_{}.nii.gz"),
-        ("c{}/img.nrrd", "c{}/structures/Chiasm.nrrd"),
+        ("c{}/planning.nrrd", "c{}/structures/Chiasm.nrrd"),
     ],
 )
-def test_each_volume_gets_its_own_mask(image, mask):
-    wanted = [(image.format(k, half=k // 2), mask.format(k)) for k in range(4)]
-    assert pair(image, mask) == wanted
+def test_each_volume_gets_its_own_mask(tmp_path, image, mask):
+    write(tmp_path, image, mask)
+    assert pair(tmp_path) == [(image.format(k, half=k // 2), mask.format(k)) for k in range(4)]
 
 
-def test_volumes_that_share_a_name_or_a_folder_get_no_mask():
-    assert not pair("site{half}/{rest}.nii", "masks/{}.nii")
-    assert not pair("p{}/t1.nii", "p{}/t2.nii", "p{}/seg.nii")
-
-
-def test_several_folders_of_masks_need_a_choice():
-    layout = "ct_scans/a_org_{}.nii", "lung_mask/a_{}.nii", "infection_mask/a_{}.nii"
+def test_mask_beside_two_volumes_needs_a_choice(tmp_path):
+    write(tmp_path, "p{}/t1.nii", "p{}/seg.nii")
+    write(tmp_path, "p{}/t2.nii")
     with pytest.raises(DataError, match="E335"):
-        pair(*layout)
+        pair(tmp_path)
+    wanted = [(f"p{k}/t2.nii", f"p{k}/seg.nii") for k in range(4)]
+    assert pair(tmp_path, files="{id}/t2.nii", masks="{id}/seg.nii") == wanted
+
+
+def test_several_folders_of_masks_need_a_choice(tmp_path):
+    layout = "ct_scans/a_org_{}.nii", "lung_mask/a_{}.nii", "infection_mask/a_{}.nii"
+    write(tmp_path, *layout)
+    with pytest.raises(DataError, match="E335"):
+        pair(tmp_path)
     wanted = [(layout[0].format(k), layout[1].format(k)) for k in range(4)]
-    assert pair(*layout, folder=Path("lung_mask")) == wanted
+    assert pair(tmp_path, labels=tmp_path / "lung_mask") == wanted
 
 
 @pytest.mark.parametrize("image", ["ct", slow("case_{}_IMG_CT")])
@@ -79,21 +86,16 @@ def test_dicom_masks_in_another_folder_get_the_series_that_they_refer_to(tmp_pat
     assert [*data.keys["structures"]] == ["liver", "tumour"]
 
 
-def test_volume_beside_dicom_files_gets_the_only_mask_of_its_size(tmp_path):
+def test_volume_beside_dicom_files_gets_the_stated_mask(tmp_path):
     hu, labels = make_volume()
     write_series(tmp_path / "dicom", hu[:4])
     write_volume(tmp_path / "small.nrrd", hu)
     write_volume(tmp_path / "a_seg.nrrd", labels[:4])
     write_volume(tmp_path / "b_seg.nrrd", labels)
-    options = ImportOptions(task="segmentation")
-    (row,) = import_folder(tmp_path, options).rows
-    assert (row["file"], row["mask"]) == ("small.nrrd", "b_seg.nrrd")
-    write_volume(tmp_path / "other.nrrd", hu + 1)
-    with pytest.raises(DataError, match="E333"):
-        import_folder(tmp_path, options)
+    assert pair(tmp_path, files="small.nrrd", masks="b_seg.nrrd") == [("small.nrrd", "b_seg.nrrd")]
 
 
-def test_folders_of_visits_are_cases_of_their_patient(tmp_path):
+def test_folders_of_visits_are_cases_of_one_group(tmp_path):
     hu, labels = make_volume(0)
     for k in range(12):
         for visit in ("baseline", "followup"):
@@ -101,4 +103,4 @@ def test_folders_of_visits_are_cases_of_their_patient(tmp_path):
             write_volume(tmp_path / f"p{k}/{visit}/liver.nii.gz", np.uint8(labels > 0))
     rows = import_folder(tmp_path, ImportOptions()).rows
     assert len({row["mask"] for row in rows}) == 24
-    assert len({row["patient"] for row in rows}) == 12
+    assert len({row["split_group"] for row in rows}) == 12

@@ -169,7 +169,8 @@ def test_partition_that_separates_copies_is_used_with_a_note(
     places = find_places(federation)
     assert (places["0.png"], places["1.png"]) == (("a", "train"), place)
     is_noted = any(re.match("E305 2 of 24 .*optimistic", one) for one in federation.catalogue.notes)
-    assert is_noted == (place in (("a", "test"), ("b", "train")))
+    # Near copies of stated patients are always reported.
+    assert is_noted == (patients == "each" or place in (("a", "test"), ("b", "train")))
 
 
 def test_partition_that_divides_a_named_patient_is_refused(tmp_path: Path) -> None:

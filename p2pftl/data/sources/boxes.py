@@ -37,7 +37,7 @@ from p2pftl.data.findings import (
     summarize_skip_reasons,
 )
 from p2pftl.data.image_file import ImageMetadata
-from p2pftl.data.manifest import ORIGIN_COLUMNS, ManifestRow
+from p2pftl.data.manifest import EXCLUDED, ORIGIN_COLUMNS, ManifestRow
 from p2pftl.data.path_names import normalise_path
 from p2pftl.data.patients import hash_samples
 from p2pftl.data.plain_layouts import check_no_table_is_ignored, check_table_needs_no_guess
@@ -346,9 +346,10 @@ class CocoBoxes(FileSource):
         annotations = read_coco_file(
             normalise_path(where), where, lambda image: replace(image, file=root / image.file)
         )
-        annotations = clean_boxes(annotations, self.classes)
-        images = annotations.images
-        listed = [image.file for image in images]
+        listed = [image.file for image in annotations.images]
+        images = [image for image in annotations.images if not image.is_excluded]
+        notes.reasons["files"] += [EXCLUDED] * (len(listed) - len(images))
+        annotations = clean_boxes(replace(annotations, images=images), self.classes)
         if self._may_need_guess(where):
             named = {key for key in ORIGIN_COLUMNS if any(getattr(one, key) for one in images)}
             check_table_needs_no_guess(root, listed, where, "split" in named)
@@ -406,10 +407,17 @@ class CocoBoxes(FileSource):
             image.where,
             fingerprints=(facts.fingerprint,),
             content=(facts.fingerprint, image.size, [box.edges for box in image.boxes], kinds),
-            patient=image.patient or f"image {image.original or index}",
+            patient=image.patient or f"image {index}",
             names=(image.patient or name,),
             row=ManifestRow(
-                image.where, image.file, "", "", image.split, image.scanner, site=image.site
+                image.where,
+                image.file,
+                "",
+                image.patient,
+                image.split,
+                image.scanner,
+                site=image.site,
+                split_group=image.split_group,
             ),
             # Identical images contradict each other if their boxes show different classes.
             class_name=",".join(sorted({classes[kind - 1] for kind in kinds if kind > 0})),
@@ -417,7 +425,7 @@ class CocoBoxes(FileSource):
             make_sample=partial(BoxSample, edges=edges, kinds=kinds),
             signature=facts.signature,
             grey_fingerprint=facts.grey_fingerprint,
-            key=image.patient or image.original or name,
+            key=image.patient or name,
         )
 
     def _find_box_orientation(

@@ -108,8 +108,7 @@ def _check_patients_are_distinct(listing: Listing, source: SiteSource) -> None:
     if listing.group != "patient":
         return
     items = listing.items
-    sites = [item.row.scanner if source.has_masks else item.row.site for item in items]
-    check_one_id_per_person(items, sites)
+    check_one_id_per_person(items)
     problem = "two patient ids have the same image or study, so one person would count twice"
     firsts: dict[object, ListedItem] = {}
     faults = {}

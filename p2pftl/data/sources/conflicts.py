@@ -139,6 +139,6 @@ def _list_differences(first: ListedItem, copy: ListedItem, same_patient: bool) -
         "class": first.class_name != copy.class_name,
         "target value": first.row.targets != copy.row.targets,
         "split": first.row.split != copy.row.split,
-        "patient": same_patient and bool(copy.row.patient) and first.patient != copy.patient,
+        "patient": same_patient and first.patient != copy.patient,
     }
     return " and ".join(name for name in differs if differs[name])

@@ -29,6 +29,10 @@ _TOO_MANY = (
     "look like near copies of too many others to stay with them in the split; if they show the"
     " same patients, scores are optimistic: name the patients in a table"
 )
+_OTHER_PATIENT = (
+    "have near copies under another patient id. The patients stay as named; if two ids are one"
+    " person, scores are optimistic until you give that person one id"
+)
 _OTHER_SITE = "have near copies at another site or scanner"
 _PRIVATE = (
     "have near copies under another patient id. Differential privacy splits and protects each id"
@@ -39,11 +43,11 @@ _PRIVATE = (
 def group_near_copies(
     catalogue: Catalogue, signatures: Sequence[bytes], source: SiteSource
 ) -> Catalogue:
-    """Group the patients who share a near-duplicate image, to limit leakage between splits.
+    """Group near-duplicate images whose patients are unknown, to limit leakage between splits.
 
     The groups go to `Catalogue.copy_groups` and `Catalogue.fold_groups`, and the samples stay
-    unchanged. Under differential privacy, where one patient must not affect another, copies are
-    only counted.
+    unchanged. Copies are only counted among stated patients, whom a similar slice must not merge,
+    and under differential privacy, where one patient must not affect another.
 
     Args:
         signatures: result of `compute_signature` or `compute_volume_signature` for each sample
@@ -60,16 +64,21 @@ def group_near_copies(
     if source.independent_patients:
         counts = {_PRIVATE: len(np.unique(pairs))}
     else:
-        groups = _merge_patients(samples, NearCopies(pairs[same_part], correlations[same_part]))
+        is_stated = np.full(len(samples), catalogue.group == "patient")
+        is_stated[[k for k, one in enumerate(catalogue.identities) if one.lacks_patient_id]] = False
+        may_merge = ~is_stated[pairs].any(axis=1)
+        inside = may_merge & same_part
+        groups = _merge_patients(samples, NearCopies(pairs[inside], correlations[inside]))
         together = _are_equal(groups, pairs)
         counts = {
             _TOGETHER: _count_copies(pairs[together]),
-            _TOO_MANY: len(np.unique(pairs[same_part & ~together])),
+            _TOO_MANY: len(np.unique(pairs[inside & ~together])),
+            _OTHER_PATIENT: len(np.unique(pairs[same_part & ~may_merge])),
             _OTHER_SITE: len(np.unique(pairs[together & ~same_site])),
         }
         catalogue = replace(catalogue, copy_groups=tuple(groups))
-        if not same_part.all():
-            crossing = NearCopies(pairs[~same_part], correlations[~same_part])
+        if (across := may_merge & ~same_part).any():
+            crossing = NearCopies(pairs[across], correlations[across])
             linked = _merge_patients(merge_near_copies(catalogue).samples, crossing)
             catalogue = replace(catalogue, fold_groups=tuple(linked))
     unit = "volumes" if source.has_volumes else "images"

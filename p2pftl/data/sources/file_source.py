@@ -18,8 +18,14 @@ from p2pftl.data.cohort import Catalogue, SiteSource
 from p2pftl.data.dicom.folder import COPY
 from p2pftl.data.files import is_stray_file
 from p2pftl.data.findings import SkipReason, WarningCollector
-from p2pftl.data.import_record import is_imported, list_unlisted_files, read_import_record
+from p2pftl.data.import_record import (
+    check_table_is_current,
+    is_imported,
+    list_unlisted_files,
+    read_import_record,
+)
 from p2pftl.data.manifest import NOT_IN_TABLE
+from p2pftl.data.path_names import normalise_path
 from p2pftl.data.patients import merge_linked_patient_keys
 from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.conflicts import (
@@ -35,6 +41,7 @@ from p2pftl.data.sources.listing import (
     Listing,
     build_catalogue,
     group_into_bags,
+    join_split_groups,
     pseudonymize_patients,
     unify_label_spellings,
     unify_site_spellings,
@@ -44,7 +51,7 @@ from p2pftl.data.sources.table_patients import unify_patient_ids
 _KEPT_COPY = SkipReason(
     codes.DUPLICATE_IMAGE, "are copies of others, and stay with them in the split"
 )
-_FOREIGN_COPY = SkipReason(COPY.code, f"{COPY.text} under another id; the two count as one patient")
+_FOREIGN_COPY = SkipReason(COPY.code, f"{COPY.text} under another id")
 
 
 class FileSource(SiteSource):
@@ -62,8 +69,10 @@ class FileSource(SiteSource):
         """Find the items, unify labels and patients, resolve conflicts, and group near copies.
 
         Raises:
-            DataError: E301 without usable items, E305, E306, E333, and those of `find_items`
+            DataError: E301 without usable items, E305, E306, E333, E337 for an outdated table, and
+                those of `find_items`
         """
+        self._check_table_is_current()
         if self.independent_patients:
             by_patient.refuse_blocks(getattr(self, "block", None))
             return self._list_each_patient(self.find_items())
@@ -73,10 +82,12 @@ class FileSource(SiteSource):
         found = listing.items
         self._resolve_copies(listing)
         if listing.copies is not CopyRule.REPORT:
-            # The dropped copies are included, because they link the patients who share them.
-            pseudonymize_patients(found)
+            # The dropped copies are included, because they link the blocks that share them.
+            pseudonymize_patients(found, listing.group)
         listing.arrange_items()
         listing.items = keep_one_split_per_patient(listing.items, notes, listing.unit)
+        if listing.group != "patient":
+            join_split_groups(listing)
         notes.raise_collected_errors()
         if not listing.items:
             raise notes.make_no_usable_data_error(listing.unit.removesuffix("s"), listing.where)
@@ -86,6 +97,14 @@ class FileSource(SiteSource):
                 listing.items, listing.manifest, has_blocks=listing.has_blocks
             )
         return self._build_catalogue(listing, classes)
+
+    def _check_table_is_current(self) -> None:
+        keys = vars(self)
+        table = keys.get("manifest") or keys.get("annotations")
+        # After a seal, a change in one patient's line must not stop the release of the others.
+        if table and self.needs_current_table and self.visible_files is None:
+            root = normalise_path(keys.get("path") or Path(table).parent)
+            check_table_is_current(table, root)
 
     def _may_need_guess(self, table: str) -> bool:
         """Return whether a table has passed neither the importer nor the checks before a seal."""
@@ -98,7 +117,7 @@ class FileSource(SiteSource):
         if self.visible_files is not None:  # the seal counts the files that came later
             return
         files = [file for file in self.list_files(root) if not is_stray_file(file)]
-        ignored = (root / str(name) for name in read_import_record(table).get("ignored", ()))
+        ignored = (root / name for name in read_import_record(table).ignored)
         count = len(list_unlisted_files(files, {*listed, *ignored}))
         notes.add_counted_warning(NOT_IN_TABLE.code, NOT_IN_TABLE.text, count, len(files), "files")
 
@@ -178,7 +197,7 @@ class FileSource(SiteSource):
             found,
             notes,
             listing.unit,
-            same_patient=listing.copies is CopyRule.KEEP_IF_SAME_PATIENT,
+            same_patient=listing.names_patients and listing.copies is CopyRule.KEEP,
         )
         originals = self._find_originals(listing.items)
         if listing.copies is CopyRule.DROP:
@@ -187,7 +206,12 @@ class FileSource(SiteSource):
                 reason = COPY if copy.patient == original.patient else _FOREIGN_COPY
                 notes.reasons[listing.unit].append(reason)
         else:
-            notes.reasons[listing.unit] += [_KEPT_COPY] * len(originals)
+            # `group_near_copies` reports the copies that two stated patients share.
+            notes.reasons[listing.unit] += [
+                _KEPT_COPY
+                for copy, original in originals.items()
+                if listing.group != "patient" or copy.patient == original.patient
+            ]
 
     def _find_originals(self, items: list[ListedItem]) -> dict[ListedItem, ListedItem]:
         """Map each item that repeats an image of an earlier item to that item."""

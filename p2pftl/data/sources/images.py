@@ -63,7 +63,6 @@ from p2pftl.data.plain_layouts import check_table_needs_no_guess
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.listing import (
     NO_PATIENTS_NAMED,
-    CopyRule,
     ListedItem,
     Listing,
     explain_missing_patients,
@@ -91,8 +90,8 @@ class Images(FileSource):
     Attributes:
         path: folder of the images. Without `manifest`, it has one folder per class, possibly inside
             the folders train, val and test. A zip file counts as a folder.
-        manifest: CSV table `file,label[,patient][,split][,scanner]`. `file` is an image or the
-            folder of one patient, relative to `path` (by default, to the table's folder). Images
+        manifest: CSV table `file,label[,patient][,split][,scanner]`. `file` is an image or a
+            folder of images, relative to `path` (by default, to the table's folder). Images
             share one label if they are in the same listed folder, or have the same value in a
             column `study`.
         size: side length in pixels to which the images are resampled
@@ -203,7 +202,6 @@ class Images(FileSource):
             notes,
             "images",
             root,
-            copies=CopyRule.KEEP_IF_SAME_PATIENT,
             names_patients=group == "patient",
             manifest=manifest,
             has_blocks=bool(self.block),
@@ -365,7 +363,7 @@ class Images(FileSource):
             return "block", [row.bag for row in rows]
         if self.block:
             return "block", _group_image_blocks(rows, self.block)
-        return "image", [f"\0{row.original}" if row.original else str(row.file) for row in rows]
+        return "image", [str(row.file) for row in rows]
 
     def _explain_missing_patients(self, group: Group) -> DataWarning:
         if group == "image":
@@ -409,7 +407,7 @@ def _make_item(
         grey_fingerprint=image.grey_fingerprint,
         line=line.where,
         given_ids=(name, folder) if folder in row.file.parent.parts else (),
-        key=line.patient or line.bag or line.original or name,
+        key=line.patient or line.bag or name,
     )
 
 
@@ -441,7 +439,7 @@ def _check_other_files(files: Sequence[Path], root: str, notes: WarningCollector
 
 
 def _list_table_images(manifest: Manifest, source: Images, notes: WarningCollector) -> _Lines:
-    """Expand manifest rows into one row per image, treating a listed folder as one patient."""
+    """Expand manifest rows into one row per image. The images of a listed folder stay together."""
     lines = {line.file: line for line in manifest.rows if not is_folder(line.file)}
     rows = {line: line for line in lines.values()}
     # Visit the deepest paths first, so that the most specific line wins.
@@ -458,9 +456,8 @@ def _list_table_images(manifest: Manifest, source: Images, notes: WarningCollect
         for number, file in enumerate(files, 1):
             if not manifest.is_left_out(file) and lines.setdefault(file, line) is line:
                 where = describe_file_by_position(line.where, number, len(files))
-                rows[replace(line, file=file, where=where, patient=line.patient or line.where)] = (
-                    line
-                )
+                group = line.split_group or line.where
+                rows[replace(line, file=file, where=where, split_group=group)] = line
     return rows
 
 

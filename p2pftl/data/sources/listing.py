@@ -27,6 +27,7 @@ from p2pftl.data.patients import (
 )
 
 NO_PATIENTS_NAMED = "no patients are named"
+SPLIT_GROUPS = "stay together in the split by their folder or split_group, which is no patient"
 NO_ROW = ManifestRow("", Path(), "")
 
 
@@ -84,14 +85,12 @@ class CopyRule(Enum):
     """How a data source treats identical images.
 
     Attributes:
-        KEEP: copies that agree in label and split are all used
-        KEEP_IF_SAME_PATIENT: the same, but a table must also name the same patient for them
+        KEEP: copies are all used if they agree in label and split, and in the patient of a table
         DROP: only one of such copies is used
         REPORT: even contradictory copies are used, so that a published benchmark stays unchanged
     """
 
     KEEP = auto()
-    KEEP_IF_SAME_PATIENT = auto()
     DROP = auto()
     REPORT = auto()
 
@@ -171,16 +170,35 @@ def unify_site_spellings(items: Sequence[ListedItem]) -> None:
             item.row = replace(item.row, site=site, scanner=scanner)
 
 
-def pseudonymize_patients(items: Sequence[ListedItem]) -> None:
-    """Replace the patient keys by pseudonyms. Patients who share an image get the same one."""
-    owners = [item.patient for item in items for _ in item.fingerprints]
-    merged = merge_linked_patient_keys(
-        owners, [link for item in items for link in item.fingerprints]
-    )
-    roots = dict(zip(owners, merged, strict=True))
-    pseudonyms = pseudonymize_keys([roots[item.patient] for item in items])
+def pseudonymize_patients(items: Sequence[ListedItem], group: Group) -> None:
+    """Replace the patient keys by pseudonyms.
+
+    Items whose patients are unknown get the same one if they share an image. Stated patients are
+    never merged.
+    """
+    unknown = [item for item in items if group != "patient" or item.lacks_patient_id]
+    owners = [item.patient for item in unknown for _ in item.fingerprints]
+    links = [link for item in unknown for link in item.fingerprints]
+    roots = dict(zip(owners, merge_linked_patient_keys(owners, links), strict=True))
+    pseudonyms = pseudonymize_keys([roots.get(item.patient, item.patient) for item in items])
     for item, pseudonym in zip(items, pseudonyms, strict=True):
         item.patient = pseudonym
+
+
+def join_split_groups(listing: Listing) -> None:
+    """Give one key to the items of each `ManifestRow.split_group`, within each given split.
+
+    A group may be a wrong guess, so it neither drops an item nor moves it to another split.
+    """
+    items = listing.items
+    links = [item.row.split_group and (item.row.split, item.row.split_group) for item in items]
+    keys = merge_linked_patient_keys([item.patient for item in items], links)
+    for item, key in zip(items, keys, strict=True):
+        item.patient = key
+    count = sum(map(bool, links))
+    listing.notes.add_counted_warning(
+        codes.PATIENT_IDENTITY, SPLIT_GROUPS, count, len(items), listing.unit
+    )
 
 
 def group_into_bags(

@@ -8,8 +8,9 @@ from itertools import combinations
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.cells import is_rounded_id
 from p2pftl.data.files import natural_sort_key
-from p2pftl.data.findings import WarningCollector, make_import_error
+from p2pftl.data.findings import WarningCollector
 from p2pftl.data.grouping import collect_values
 from p2pftl.data.patients import normalize_patient_id
 from p2pftl.data.sources.listing import ListedItem
@@ -41,8 +42,9 @@ def unify_patient_ids(
         sites: the site of each item, by default that of its manifest row
 
     Raises:
-        DataError: E335 if the ids start anew at each site
+        DataError: E306 for an id that a spreadsheet has rounded
     """
+    _check_ids_are_exact(items)
     ids = [item.row.patient or item.patient for item in items]
     in_headers = Counter(map(normalize_patient_id, {*dicom_ids} & {*ids}))
     keys = [
@@ -56,7 +58,6 @@ def unify_patient_ids(
 
     sites = sites or [item.row.site for item in items]
     scanners = [item.row.scanner for item in items]
-    _check_ids_do_not_restart(keys, sites)
     if shared := _count_shared_ids(keys, sites):
         warn_about_ids(_SHARED.format("site"), shared)
     elif _count_shared_ids(keys, scanners) and _numbering_restarts(keys, scanners):
@@ -67,12 +68,13 @@ def unify_patient_ids(
         item.patient = key
 
 
-def check_one_id_per_person(items: Sequence[ListedItem], sites: Sequence[str]) -> None:
+def check_one_id_per_person(items: Sequence[ListedItem]) -> None:
     """Refuse the patient ids that `unify_patient_ids` would merge or refuse.
 
     Raises:
-        DataError: E306, E335
+        DataError: E306
     """
+    _check_ids_are_exact(items)
     firsts: dict[str, ListedItem] = {}
     for item in items:
         first = firsts.setdefault(normalize_patient_id(item.patient), item)
@@ -83,7 +85,6 @@ def check_one_id_per_person(items: Sequence[ListedItem], sites: Sequence[str]) -
             )
             fix = f"see {first.where}; give each person one distinct id in a column patient"
             raise DataError(codes.PATIENT_IDENTITY, problem, where=item.where, fix=fix)
-    _check_ids_do_not_restart([item.patient for item in items], sites)
 
 
 def ids_restart_at_sites(ids: Sequence[str], sites: Sequence[str]) -> bool:
@@ -91,11 +92,14 @@ def ids_restart_at_sites(ids: Sequence[str], sites: Sequence[str]) -> bool:
     return _numbering_restarts([*map(normalize_patient_id, ids)], sites)
 
 
-def _check_ids_do_not_restart(ids: Sequence[str], sites: Sequence[str]) -> None:
-    if ids_restart_at_sites(ids, sites):
-        problem = "the patient ids seem to start anew at each site, so one id is several people"
-        otherwise = "put the site before each id, or rename the column of the sites to scanner"
-        raise make_import_error(problem, "data", otherwise)
+def _check_ids_are_exact(items: Sequence[ListedItem]) -> None:
+    for item in items:
+        if is_rounded_id(item.row.patient or item.patient):
+            problem = (
+                "a patient id is in scientific notation, as in 1.23457E+11, so it has lost digits"
+            )
+            fix = "restore the ids, and let the spreadsheet open that column as text"
+            raise DataError(codes.PATIENT_IDENTITY, problem, where=item.where, fix=fix)
 
 
 def _count_shared_ids(ids: Iterable[str], values: Iterable[str]) -> int:

@@ -108,7 +108,7 @@ def build_volume_listing(
 ) -> Listing:
     """Add the facts of the DICOM headers to the items of a volume data source, and list them.
 
-    A folder or a DICOM series is a patient. A single file is not, unless a table names its patient.
+    Only a table or a PatientID names a patient. A folder may hold just one of several visits.
 
     Args:
         volumes: the files of each item, as `finder` has found them
@@ -141,8 +141,7 @@ def build_volume_listing(
         finder.notes.objections.append(error)
     finder.notes.findings += summarize_skip_reasons(guesses, len(items), "volumes")
     finder.notes.totals[finder.unit] = finder.volume_count
-    has_single_files = any(item.file == own.file for item, own in zip(items, volumes, strict=True))
-    lacks_patients = has_single_files and (has_gaps or not are_named)
+    lacks_patients = len(headers) < len(items) and (has_gaps or not are_named)
     if lacks_patients:
         is_archive = all(own.row for own in volumes)
         advice = "add an array train_patients" if is_archive else "fill a table's column patient"

@@ -353,7 +353,14 @@ class Volumes(VolumeSource):
             content=checksum + repr(own.contoured).encode(),
             patient=case.patient,
             names=(name,) if is_named or not case.row else (),  # rows can be renumbered
-            row=ManifestRow(case.where, case.image, "", split=case.split, scanner=case.site),
+            row=ManifestRow(
+                case.where,
+                case.image,
+                "",
+                split=case.split,
+                scanner=case.site,
+                split_group=case.split_group,
+            ),
             make_sample=partial(
                 make_sample,
                 contoured=own.contoured,
@@ -370,6 +377,7 @@ class Volumes(VolumeSource):
         listing = read_cases(self.path, self.manifest, notes)
         if self.manifest:
             listed = [path for case in listing.cases for path in (case.image, *case.masks)]
+            listed += listing.excluded
             listed += [fault.file for fault in (*notes.faults, *notes.skipped) if fault.file]
             self._count_unlisted_files(self.manifest, normalise_path(self.path), listed, notes)
         notes.findings += listing.findings

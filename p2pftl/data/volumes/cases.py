@@ -12,14 +12,15 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.archives import is_folder
-from p2pftl.data.cells import normalize_category
+from p2pftl.data.cells import is_excluded, normalize_category
 from p2pftl.data.findings import (
     DataWarning,
     WarningCollector,
     make_import_error,
     make_unnamed_rows_error,
 )
-from p2pftl.data.manifest import TEXT_CAP, parse_split, resolve_cell_path
+from p2pftl.data.manifest import EXCLUDED, TEXT_CAP, get_split_group, parse_split, resolve_cell_path
+from p2pftl.data.path_names import normalise_path
 from p2pftl.data.tables import TABLE_SUFFIXES, read_table
 from p2pftl.data.volumes.pictures import ArrayRow
 
@@ -41,6 +42,7 @@ class Case:
         channel: index of the CT in a 4-D `image`, or None if the image has a single channel
         more_masks: additional mask files or folders, the oldest first
         mask_names, row, mask_values: see `VolumeFiles`
+        split_group: see `ManifestRow`
     """
 
     where: str
@@ -55,6 +57,7 @@ class Case:
     mask_names: tuple[str, ...] = field(default=(), repr=False)
     row: ArrayRow | None = None
     mask_values: tuple[tuple[int, str], ...] = ()
+    split_group: str = field(default="", repr=False)
 
     @property
     def masks(self) -> tuple[Path, ...]:
@@ -69,6 +72,7 @@ class CaseList:
         names_patients: whether a table assigns the cases to patients
         channel: index of the CT channel, if the data set has several channels
         has_unnamed_lines: whether a table names the patients of only some lines
+        excluded: the images and masks of the lines that the user has excluded
     """
 
     cases: tuple[Case, ...]
@@ -76,6 +80,7 @@ class CaseList:
     names_patients: bool = False
     channel: int | None = None
     has_unnamed_lines: bool = False
+    excluded: tuple[Path, ...] = field(default=(), repr=False)
 
     def select_sites(self, sites: Sequence[str], notes: WarningCollector) -> CaseList:
         """Return only the cases of `sites`, or all if `sites` is empty, and count the others.
@@ -122,7 +127,7 @@ def parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) ->
     split = parse_split(cells.get("split", ""), where)
     names = [name.strip() for name in cells.get("structures", "").split(";")]
     structures = tuple(name for name in names if name)
-    patient = patient or f"image {cells.get('original') or number}"
+    patient = patient or f"image {number}"
     given = cells.get("mask_names", "").split(";")
     mask_names = tuple(islice(chain(given, repeat("")), 1 + len(more)))
     return Case(
@@ -137,6 +142,7 @@ def parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) ->
         tuple(more),
         mask_names,
         mask_values=_parse_mask_values(cells.get("mask_values", ""), where),
+        split_group=get_split_group(cells),
     )
 
 
@@ -176,6 +182,10 @@ def list_cases(path: str, table: str | None, notes: WarningCollector) -> CaseLis
     content.refuse_synonyms(("file", "patient", "site", "split"))
     content.require_columns(("file", "mask"), TABLE_COLUMNS)
     content.record_line_count_and_errors(notes)
+    excluded = [cells for _, cells in content.lines if is_excluded(cells.get("exclude", ""))]
+    notes.reasons["lines"] += [EXCLUDED] * len(excluded)
+    lines = [line for line in content.lines if not is_excluded(line[1].get("exclude", ""))]
+    content = replace(content, lines=tuple(lines))
     for number, cells in content.lines:
         with notes.skip_on_error("lines", file=root / cells["file"]):
             case = parse_case(cells, root, table, number)
@@ -186,7 +196,7 @@ def list_cases(path: str, table: str | None, notes: WarningCollector) -> CaseLis
                 notes.record_conflict(error, file=case.image)
                 continue
             cases.append(case)
-    if content.lines and not cases:
+    if (lines or excluded) and not cases:
         raise notes.make_no_usable_data_error("line", table)
     if not cases:
         raise DataError(
@@ -205,9 +215,14 @@ def list_cases(path: str, table: str | None, notes: WarningCollector) -> CaseLis
         )
         notes.objections.append(make_unnamed_rows_error(table))
     channel = parse_channel(content.lines[0][1])
-    has_gaps = names_patients and unnamed > 0
+    paths = (path for cells in excluded for path in (cells["file"], *cells["mask"].split(";")))
     return CaseList(
-        tuple(cases), warnings, names_patients, channel=channel, has_unnamed_lines=has_gaps
+        tuple(cases),
+        warnings,
+        names_patients,
+        channel=channel,
+        has_unnamed_lines=names_patients and unnamed > 0,
+        excluded=tuple(normalise_path(root / path) for path in paths if path),
     )
 
 

@@ -77,7 +77,9 @@ def expand_archive(case: Case, is_named: bool, notes: WarningCollector) -> list[
     for own in archive.cases:
         patient = own.patient if archive.names_patients else f"{case.patient} {own.patient}"
         patient = case.patient if is_named else patient
-        cases.append(replace(own, patient=patient, site=case.site, split=case.split or own.split))
+        split = case.split or own.split
+        group = case.split_group
+        cases.append(replace(own, patient=patient, site=case.site, split=split, split_group=group))
     return cases
 
 

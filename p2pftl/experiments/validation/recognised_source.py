@@ -11,7 +11,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.plugins.registry import find_policy
 from p2pftl.data.archives import is_folder
 from p2pftl.data.cohort import DataSource
-from p2pftl.data.import_record import is_imported
+from p2pftl.data.import_record import check_table_is_current, is_imported
 from p2pftl.data.npz_file import is_npz
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.importing.case_files import (
@@ -48,6 +48,7 @@ def detect_data_source(
         folder = path.absolute().parent
         if is_imported(path):
             folder, _ = read_recorded_options(path)
+            check_table_is_current(path, folder)
         elif folder.name.lower() == "annotations":  # COCO keeps this folder beside the images
             folder = folder.parent
     data = import_folder(folder, options)
@@ -58,8 +59,6 @@ def detect_data_source(
     case_file = name_case_file(data, scratch / "cases")
     write_cases(data, case_file, options)
     notes = [*map(str, data.notes)]
-    if data.patient_pattern:
-        notes.append(f"{codes.PATIENT_IDENTITY} patients: {data.patient_origin}")
     are_volumes = (use, data.use) == ("labelled_volumes", "dicom")
     return _make_source(use if are_volumes else data.use, list_source_keys(data, case_file)), notes
 

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import is_folder
 from p2pftl.data.bags import Bags, Rows, encode_keys_as_integers
-from p2pftl.data.cohort import Cohort, Sample, stack_targets
+from p2pftl.data.cohort import Cohort, stack_targets
 from p2pftl.data.dicom.patient_ids import is_placeholder_id
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.data.path_names import is_image
@@ -155,17 +155,15 @@ class _Unlabelled:
         keys, series, patients = (encode_keys_as_integers(self._keys[k::3]) for k in range(3))
         names = [*self._numbers]
         patient_keys = (names[number] for number in self._keys[2::3])
-        has_patients = self._has_patients
         paths = [os.path.relpath(key, self._path) for key in patient_keys if is_image(Path(key))]
-        files = [Sample(path, 0, 0, path) for path in paths]
+        files = [{"file": path} for path in paths]
         if files and len(files) == len(patients) and (groups := find_name_groups(files)):
-            patients = encode_keys_as_integers(groups.keys)
-            has_patients = groups.are_patients
+            patients = encode_keys_as_integers(groups)
         bags = None
         if self._level != "image" and (pooling := self._model.pooling):
             bags = Bags(self._model.label_unit, keys, series, pooling)
             patients = np.asarray(patients[bags.first_rows])
-        return Cases(bags, patients, has_patients, self._notes)
+        return Cases(bags, patients, self._has_patients, self._notes)
 
     def _record(self, origin: InputOrigin) -> None:
         row = origin.row

@@ -42,6 +42,14 @@ def check_private_cohort(site: Site, scenario: Scenario, catalogue: Catalogue) -
     check_public_images_at_member(site, scenario, catalogue)
     if not catalogue.samples:
         return
+    wants_patients = scenario.privacy and scenario.privacy.unit == "patient"
+    if wants_patients and catalogue.group != "patient" and not scenario.uses_dp_sgd:
+        problem = "the federation protects each patient, but the data name no patients"
+        fix = (
+            "fill the column patient of the twin's table, or state the patients by `p2pftl import"
+            " site/site.yaml` with --patient-column or --files"
+        )
+        raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
     if catalogue.group == "patient" and has_ledger(site):
         _check_one_key_per_ledger_patient(site, catalogue)
     if scenario.uses_dp_sgd and protects_patients(scenario, catalogue):  # it has no seal

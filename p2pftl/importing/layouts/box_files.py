@@ -25,6 +25,7 @@ from p2pftl.data.annotations import (
 )
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import DataWarning
+from p2pftl.data.import_record import BOX_SUFFIXES
 from p2pftl.importing.layouts.image_folder import ImageFolder
 from p2pftl.importing.layouts.names import map_names_to_splits
 
@@ -99,6 +100,16 @@ def read_yolo_boxes(folder: ImageFolder, files: Sequence[Path]) -> BoxAnnotation
         rows = [_parse_yolo_numbers(line) for path in matched.files for line in texts[path]]
         _check_yolo_conventions([*filter(None, rows)], names, str(folder.root))
     return matched
+
+
+def list_box_sources(folder: ImageFolder, files: Sequence[Path]) -> list[Path]:
+    """Return the files that may give a box, the names of the classes or a split."""
+    return [
+        file
+        for file in files
+        if file.suffix.lower() in BOX_SUFFIXES
+        or (_NAMES_FILE.fullmatch(file.name) and _read_yolo_names(folder, [file]))
+    ]
 
 
 def _declares_keypoints(folder: ImageFolder, files: Sequence[Path]) -> bool:
@@ -289,7 +300,7 @@ def _apply_split_lists(folder: ImageFolder, images: list[AnnotatedImage]) -> lis
     With a training list, unlisted images are dropped.
     """
     # The other folders of Pascal VOC's ImageSets are for other tasks, such as segmentation.
-    texts = [file for file in folder.list_files(".txt") if not re.search(r"\d", file.stem)]
+    texts = [file for file in folder.files if re.fullmatch(r"(?i)\D+\.txt", file.name)]
     texts = [file for file in texts if file.parent.name == "Main"] or texts
     names = map_names_to_splits((file.stem for file in texts), compare_names=False)
     names["trainval"] = "trainval"

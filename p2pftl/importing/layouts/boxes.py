@@ -24,7 +24,7 @@ from p2pftl.data.image_file import read_upright_size
 from p2pftl.data.import_record import is_imported
 from p2pftl.data.manifest import JSON_CAP, ORIGIN_COLUMNS, list_table_paths
 from p2pftl.importing.imported_data import ImportedData, format_cell
-from p2pftl.importing.layouts.box_files import read_voc_boxes, read_yolo_boxes
+from p2pftl.importing.layouts.box_files import list_box_sources, read_voc_boxes, read_yolo_boxes
 from p2pftl.importing.layouts.image_folder import ImageFolder
 
 
@@ -64,6 +64,7 @@ def import_boxes(folder: ImageFolder, annotations: Path | None) -> ImportedData 
         raise DataError(codes.INVALID_LABEL, problem, where=str(folder.root))
     rows = [
         {"file": cell, **{key: value for key in ORIGIN_COLUMNS if (value := getattr(image, key))}}
+        | ({"exclude": "yes"} if image.is_excluded else {})
         for cell, image in boxes.items()
     ]
     # With several files, the split comes from their names or folders.
@@ -71,6 +72,7 @@ def import_boxes(folder: ImageFolder, annotations: Path | None) -> ImportedData 
     missing = summarize_skip_reasons(notes.reasons["images"], len(found.images), "annotated images")
     # Tools that state no size show the upright image.
     has_sizes = all(image.size for image in found.images if image.boxes)
+    named = list_table_paths(annotations) if annotations and is_folder(annotations) else []
     return ImportedData(
         "coco_boxes",
         folder.root,
@@ -78,6 +80,7 @@ def import_boxes(folder: ImageFolder, annotations: Path | None) -> ImportedData 
         rows,
         {} if has_sizes else {"exif": "upright"},
         stated={key: f"the field {key} of the COCO file" for key in columns},
+        sources=[*found.files, *list_box_sources(folder, [*list_table_paths(folder.root), *named])],
         boxes=boxes,
         categories=found.categories,
         left_out=left_out,

@@ -1,4 +1,4 @@
-"""Read classes, splits, sites and patients from the names of the folders above the images."""
+"""Read classes, splits and sites from the names of the folders above the images."""
 
 from __future__ import annotations
 
@@ -11,31 +11,29 @@ from pathlib import Path
 
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.grouping import collect_values
-from p2pftl.data.path_names import SITE_WORD, UNLABELLED_NAME, FolderNames, find_matching_word
+from p2pftl.data.path_names import (
+    SITE_WORD,
+    UNLABELLED_NAME,
+    FolderNames,
+    find_matching_word,
+)
 from p2pftl.importing.layouts.image_folder import ImageFolder, count_wrapper_folders
 from p2pftl.importing.layouts.names import is_image_folder_name
-from p2pftl.importing.options import FolderLevels
 
 MAX_CLASSES = 20  # more folders than this may be patients
 FEW_CLASSES = 4  # more folders than this may be patients, unless most are large
 LARGE_CLASS = 500  # number of files from which a folder counts as large
-MAX_STRAY_SHARE = 0.05  # of the images, which may lie beside the patient folders and are left out
-MIN_PATIENT_FOLDERS = 4  # with fewer subfolders per class, they are assumed to be subclasses
 _NUMBERED_PATIENT = re.compile(r"(?i)(p|pat|patient|case|subject|sub|id)[ _-]*\d+")
 _NUMBERED_BATCH = re.compile(r"(?i)(.*[ _-])?(part|batch|fold)[ _-]*\d+")
 
 
 @dataclass(frozen=True)
 class FolderLabel:
-    """The class, split, scanner and patient that an image's folder path names.
-
-    A missing folder level gives "".
-    """
+    """The class, split and site that an image's folders name. A missing level gives ""."""
 
     label: str
     split: str
-    scanner: str
-    patient: str
+    site: str
 
 
 @dataclass(frozen=True, repr=False)
@@ -47,7 +45,6 @@ class ClassFolders:
         question: the question for the user if another reading is plausible too, else ""
     """
 
-    levels: FolderLevels
     labels: Mapping[Path, FolderLabel]
     question: str = ""
 
@@ -61,7 +58,7 @@ class ClassFolders:
         This is suspected if the folders are many and small.
         """
         sizes = self.count_images()
-        places = {(one.label, one.split, one.scanner) for one in self.labels.values()}
+        places = {(one.label, one.split, one.site) for one in self.labels.values()}
         if len(places) >= 2 * len(sizes):  # a patient is in only one split and at one site
             return False
         if len(sizes) > MAX_CLASSES or all(map(_NUMBERED_PATIENT.fullmatch, sizes)):
@@ -69,45 +66,31 @@ class ClassFolders:
         return len(sizes) > FEW_CLASSES and statistics.median(sizes.values()) < LARGE_CLASS
 
 
-def guess_class_folders(
-    folder: ImageFolder,
-    levels: FolderLevels | None = None,
-    classes: Collection[str] = (),
-    *,
-    find_patients: bool = True,
-) -> ClassFolders:
+def guess_class_folders(folder: ImageFolder, classes: Collection[str] = ()) -> ClassFolders:
     """Label the images of a data set by the names of the folders that contain them.
 
     Args:
-        levels: the meaning of the folder levels, or None to infer it
         classes: the declared class names, which settle the level of the classes
-        find_patients: whether many subfolders of the class folders are taken to be patients
     """
     declared = {*map(simplify_spelling, classes)}
     # Images in one folder have the same labels, so one of them stands for all.
-    examples = {names: image for image, names in folder.images.items()}
+    examples = {names: image for image, names in folder.images.items() if not folder.is_stated}
     paths = _drop_general_folders(folder, examples, declared)
-    wrappers = _count_wrappers(paths.values(), levels, declared)
+    wrappers = _count_wrappers(paths.values(), declared)
     paths = {names: path[wrappers:] for names, path in paths.items() if path[wrappers:]}
-    sizes = Counter(paths[names] for names in folder.images.values() if names in paths)
-    chosen = levels or _infer_levels(sizes, declared, find_patients)
-    roles = chosen.split("/")
-    labels = {}
-    for names, path in paths.items():
-        if len(path) >= len(roles):
-            named = dict(zip(roles, path, strict=False))
-            split = folder.get_split(examples[names])
-            labels[names] = FolderLabel(
-                named["class"], split, named.get("scanner", ""), named.get("patient", "")
-            )
+    level = int(_begin_with_sites(paths.values(), declared))
+    labels = {
+        names: FolderLabel(path[level], folder.get_split(examples[names]), "".join(path[:level]))
+        for names, path in paths.items()
+        if len(path) > level
+    }
     question = ""
-    has_declared_class = any(simplify_spelling(one.label) in declared for one in labels.values())
-    if not levels and not has_declared_class:
-        question = _ask_about_levels({*paths.values()}, roles) or _ask_about_classes(
+    if not any(simplify_spelling(one.label) in declared for one in labels.values()):
+        question = _ask_about_levels({*paths.values()}, level) or _ask_about_classes(
             {*labels.values()}
         )
     by_image = {image: labels[names] for image, names in folder.images.items() if names in labels}
-    return ClassFolders(chosen, by_image, question)
+    return ClassFolders(by_image, question)
 
 
 def _drop_general_folders(
@@ -134,44 +117,28 @@ def _drop_general_folders(
     return paths
 
 
-def _count_wrappers(
-    paths: Collection[FolderNames], levels: FolderLevels | None, declared: Collection[str]
-) -> int:
-    """Count the outer folder levels that only wrap the data set and carry no label.
-
-    Such a folder contains all images. A sole class or scanner folder does not count.
-    """
-    roles = (levels or "class").split("/")
-    limits = [count_wrapper_folders(paths), max(map(len, paths), default=0) - len(roles)]
+def _count_wrappers(paths: Collection[FolderNames], declared: Collection[str]) -> int:
+    """Count the outer folder levels that contain all images. A sole class does not count."""
+    limits = [count_wrapper_folders(paths), max(map(len, paths), default=0) - 1]
     for path in paths:
-        depths = [k for k, name in enumerate(path) if simplify_spelling(name) in declared]
-        limits += [depth - roles.index("class") for depth in depths]
+        limits += [k for k, name in enumerate(path) if simplify_spelling(name) in declared]
     return max(0, min(limits))
 
 
-def _infer_levels(
-    paths: Counter[FolderNames], declared: Collection[str], find_patients: bool
-) -> FolderLevels:
-    tops = {path[0] for path in paths}
-    is_nested = any(path[1:] for path in paths)
-    may_precede_classes = is_nested and not any(simplify_spelling(top) in declared for top in tops)
-    has_sites = may_precede_classes and all(find_matching_word(top, SITE_WORD) for top in tops)
-    depth = 2 if has_sites else 1
-    strays = sum(images for path, images in paths.items() if len(path) <= depth)
-    if find_patients and paths and strays <= MAX_STRAY_SHARE * paths.total():
-        patients = {path[: depth + 1] for path in paths if len(path) > depth}
-        if len(patients) >= MIN_PATIENT_FOLDERS * len({path[:depth] for path in paths}):
-            return "scanner/class/patient" if has_sites else "class/patient"
-    return "scanner/class" if has_sites else "class"
+def _begin_with_sites(paths: Collection[FolderNames], declared: Collection[str]) -> bool:
+    """Return whether the outer folders are named like sites, and hold further folders."""
+    return any(path[1:] for path in paths) and all(
+        find_matching_word(top, SITE_WORD) and simplify_spelling(top) not in declared
+        for top in {path[0] for path in paths}
+    )
 
 
-def _ask_about_levels(paths: Collection[FolderNames], roles: list[str]) -> str:
+def _ask_about_levels(paths: Collection[FolderNames], level: int) -> str:
     """Build a question for the user if it is unclear which folder level names the classes.
 
     That is the case if subfolder names recur, and so could be the real classes. Otherwise the
     result is "".
     """
-    level = roles.index("class")
     pairs = {(path[level], path[level + 1].lower()) for path in paths if len(path) > level + 1}
     inner = Counter(name for _, name in pairs if not _NUMBERED_PATIENT.fullmatch(name))
     if len(inner) <= MAX_CLASSES and max(inner.values(), default=0) > 1:
@@ -186,11 +153,13 @@ def _ask_about_classes(labels: Collection[FolderLabel]) -> str:
         find_matching_word(name, SITE_WORD) or _NUMBERED_BATCH.fullmatch(name) for name in names
     ):
         return "some folders are named like sites or batches: are they classes?"
+    if any(name.lower().endswith("masks") for name in names):
+        return "some folders are named like masks, but hold other pictures: are they classes?"
     splits = {one.split for one in labels}
     if "" in splits and len(splits) > 1:
         return "some folders lie beside the train, val or test folders: are they classes?"
     by_place = collect_values(
-        ((one.split, one.scanner), simplify_spelling(one.label)) for one in labels
+        ((one.split, one.site), simplify_spelling(one.label)) for one in labels
     )
     if labels and {*map(simplify_spelling, names)} not in by_place.values():
         return "the splits or sites have different subfolders: are all of them classes?"

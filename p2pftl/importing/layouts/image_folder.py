@@ -5,24 +5,23 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError
-from p2pftl.data.archives import open_file
+from p2pftl.data.cells import normalize_id
 from p2pftl.data.findings import SkipReason
 from p2pftl.data.grouping import group_by
-from p2pftl.data.image_file import FILE_CAP
+from p2pftl.data.import_record import hash_file
 from p2pftl.data.path_names import FolderNames, is_image, list_parent_folder_names, split_words
-from p2pftl.data.volumes.formats import get_stem
-from p2pftl.importing.layouts.masks import find_masks
+from p2pftl.data.volumes.formats import get_stem, is_volume_file
+from p2pftl.importing.layouts.masks import FoundMasks, find_masks
 from p2pftl.importing.layouts.names import list_distinctive_words, map_names_to_splits
 
 COMPARED_COPIES = 20  # files that are compared to confirm a second copy of the data set
 MASK = SkipReason(codes.INVALID_LABEL, "left out: segmentation masks")
+_NOT_STATED = SkipReason(codes.INVALID_LABEL, "left out: they do not match --files")
 _NESTED_COPY = SkipReason(
     codes.DUPLICATE_IMAGE, "left out: a second copy of the data set in a subfolder"
 )
@@ -38,12 +37,16 @@ class ImageFolder:
         files: all files, in natural path order
         images: the names of the folders above each image, from `root` (excluded) down
         left_out: the image files that are not in `images`, with the reason
+        found: the masks among the files, and their images
+        is_stated: whether `images` are those of `--files`, so that no folder needs a guess
     """
 
     root: Path
     files: Sequence[Path]
     images: Mapping[Path, FolderNames]
     left_out: Mapping[Path, SkipReason] = field(default_factory=dict)
+    found: FoundMasks = field(default_factory=FoundMasks)
+    is_stated: bool = False
 
     @cached_property
     def split_folders(self) -> dict[str, str]:
@@ -72,10 +75,6 @@ class ImageFolder:
         """Return a listing of the same folder whose images are `files`."""
         return ImageFolder(self.root, self.files, list_parent_folder_names(self.root, files))
 
-    def list_files(self, *suffixes: str) -> list[Path]:
-        """Return the files that have one of the lower-case `suffixes`."""
-        return [file for file in self.files if file.suffix.lower() in suffixes]
-
     def find_images(self, name: str, near: Path, split: str = "") -> list[Path]:
         """Find the image files that a file name in a table or annotation can refer to.
 
@@ -96,7 +95,7 @@ class ImageFolder:
         place = list_parent_folder_names(self.root, [near / path])[near / path]
         found = self._by_place.get((self._simplify_folders(place), stem))
         if not found:
-            found = self._by_stem.get((folders[-1:], _simplify_stem(stem)), [])
+            found = self._by_stem.get((folders[-1:], normalize_id(stem)), [])
             found = [one for one in found if _end_alike(self.images[one], folders)]
         # File names often start anew in each split.
         if split in self.split_folders.values():
@@ -121,7 +120,7 @@ class ImageFolder:
         index = defaultdict(list)
         for image, names in self.images.items():
             for folder in {(), names[-1:]}:
-                index[folder, _simplify_stem(_get_stem(image))].append(image)
+                index[folder, normalize_id(_get_stem(image))].append(image)
         return index
 
     @cached_property
@@ -142,26 +141,34 @@ class ImageFolder:
 
 
 def list_image_folder(
-    root: Path, files: Sequence[Path], classes: Collection[str] = ()
+    root: Path,
+    files: Sequence[Path],
+    candidates: Sequence[Path],
+    classes: Collection[str] = (),
+    stated: Collection[Path] | None = None,
 ) -> ImageFolder:
-    """List the images among the files of a data folder or zip file.
-
-    Segmentation masks and a nested copy of the data set are set aside.
+    """List the images of a data folder or zip file, without masks and nested copies.
 
     Args:
+        candidates: the pictures, or else the DICOM and volume files, among `files`
         classes: the expected class names, if any
+        stated: the candidates that `--files` names, which are all used
     """
-    images = list_parent_folder_names(root, filter(is_image, files))
+    images = list_parent_folder_names(root, candidates)
     left_out: dict[Path, SkipReason] = {}
-    wrappers = count_wrapper_folders(images.values())
-    if copy := _find_nested_copy(images, wrappers):
+    if stated is None and (
+        copy := _find_nested_copy(images, count_wrapper_folders(images.values()))
+    ):
         left_out = {file: _NESTED_COPY for file in images if file.is_relative_to(copy)}
         files = [file for file in files if not file.is_relative_to(copy)]
-    # A wrapper folder such as Dataset_with_GT says nothing about the single files.
-    inner = {file: names[wrappers:] for file, names in images.items() if file not in left_out}
-    left_out |= dict.fromkeys(find_masks(inner, classes), MASK)
+    opened = [file for file in images if is_image(file) or is_volume_file(file)]
+    found = find_masks([file for file in opened if file not in left_out], classes)
+    left_out |= dict.fromkeys(found.masks, MASK)
+    if stated is not None:
+        left_out = dict.fromkeys(images.keys() - stated, _NOT_STATED) | left_out
+        left_out = {file: reason for file, reason in left_out.items() if file not in stated}
     images = {file: names for file, names in images.items() if file not in left_out}
-    return ImageFolder(root, files, images, left_out)
+    return ImageFolder(root, files, images, left_out, found, stated is not None)
 
 
 def count_wrapper_folders(folders: Iterable[FolderNames]) -> int:
@@ -186,29 +193,14 @@ def _find_nested_copy(images: Mapping[Path, FolderNames], depth: int) -> Path | 
     for files in by_top.values():
         if 2 * len(files) == len(paths) and all(parts[1:] in paths for parts in files):
             sample = [*files][:: 1 + len(files) // COMPARED_COPIES]
-            if all(_have_same_bytes(paths[parts], paths[parts[1:]]) for parts in sample):
+            if all(hash_file(paths[one]) == hash_file(paths[one[1:]]) != "" for one in sample):
                 return Path(os.path.commonpath([*files.values()]))
     return None
-
-
-def _have_same_bytes(first: Path, second: Path) -> bool:
-    with (
-        suppress(DataError),
-        open_file(first, "", FILE_CAP) as one,
-        open_file(second, "", FILE_CAP) as other,
-    ):
-        return one.read() == other.read()
-    return False
 
 
 def _get_stem(path: Path) -> str:
     """Return a name without the extension of an image. Other dots may belong to the name."""
     return path.stem if is_image(path) or path.suffix.lower() == ".dcm" else get_stem(path)
-
-
-def _simplify_stem(stem: str) -> str:
-    """Remove the leading zeros from a numeric file name, as spreadsheets do."""
-    return stem.lstrip("0") if stem.isdecimal() else stem
 
 
 def _end_alike(first: FolderNames, second: FolderNames) -> bool:

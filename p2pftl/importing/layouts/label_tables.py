@@ -26,7 +26,7 @@ from p2pftl.data.plain_layouts import list_tables
 from p2pftl.data.tables import Table, read_table
 from p2pftl.importing.columns import copy_columns, find_column, make_column_question
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
-from p2pftl.importing.layouts.image_folder import ImageFolder
+from p2pftl.importing.layouts.image_folder import MASK, ImageFolder
 from p2pftl.importing.layouts.names import name_table
 from p2pftl.importing.options import ImportOptions
 
@@ -127,7 +127,7 @@ class TableReader:
     @property
     def candidates(self) -> list[MatchedTable]:
         """The tables that may give the labels or masks, according to the options."""
-        if self.options.labels or self.options.folders:
+        if self.options.labels:
             return [one for one in self.matched if one.path == self.options.table]
         return self.matched
 
@@ -148,7 +148,8 @@ class TableReader:
             column = chosen[0].id_column
             ids = [key for part in parts for key in {row.get(column) for row in part}]
             if len({*ids}) == len(ids):
-                return self._describe_rows(use, chosen, [row for part in parts for row in part])
+                rows = [row for part in parts for row in part if not self._is_unwanted(row)]
+                return self._describe_rows(use, chosen, rows)
         raise DataError(
             codes.AMBIGUOUS_LAYOUT,
             f"{len(tables)} tables describe some of the same images: which one is to be used?",
@@ -190,6 +191,12 @@ class TableReader:
                 if found:
                     row[column] = format_cell(self.folder.root, *found)
             yield row
+
+    def _is_unwanted(self, row: Row) -> bool:
+        """Return whether a row names a file outside `--files`, or a mask that a script listed."""
+        reason = self.folder.left_out.get(self.folder.root / row.get("file", ""))
+        is_stray_mask = reason == MASK and not self.options.table
+        return bool(reason) and (self.folder.is_stated or is_stray_mask)
 
     def _describe_rows(
         self, use: str, tables: Sequence[MatchedTable], rows: Sequence[Row]

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cells import parse_numbers, parse_value
-from p2pftl.data.findings import DataWarning
-from p2pftl.data.import_record import list_unlisted_files
 from p2pftl.data.path_names import list_folders_along_path
-from p2pftl.data.sources.table_patients import ids_restart_at_sites
 from p2pftl.importing.columns import list_cells, make_column_question
-from p2pftl.importing.imported_data import ImportedData, Row, format_cell
+from p2pftl.importing.imported_data import ImportedData, format_cell
 from p2pftl.importing.layouts.class_folders import MAX_CLASSES, ClassFolders
-from p2pftl.importing.layouts.image_folder import ImageFolder
 from p2pftl.importing.layouts.label_tables import MatchedTable, TableReader
 from p2pftl.importing.options import ImportOptions
 
@@ -68,20 +64,16 @@ def import_label_tables(
         problem = f"a table and the class folders disagree on {differing} of {pairs.total()} images"
         raise _make_table_question(problem, reader)
     names = dict(pairs.keys())
-    if not len(pairs) == len(names) == len(labels) == len({*names.values()}):
-        names = {}
-    elif not (labels <= {*options.classes} or options.table) and (are_numbers or options.classes):
+    are_equivalent = len(pairs) == len(names) == len(labels) == len({*names.values()})
+    is_chosen = labels <= {*options.classes} or options.table
+    if are_equivalent and not is_chosen and (are_numbers or options.classes):
         # The folders say the same as the table, and have better names for the classes.
         better = {label: folder for folder, label in names.items()}
         rows = [{**row, "label": better.get(row["label"], "")} for row in data.rows]
-        data = replace(data, rows=rows, layout="in class folders, which a table repeats")
-        names = {folder: folder for folder in names}
-    listed = {root / row.get("file", "") for row in data.rows}
-    spare_rows = [
-        {"file": format_cell(root, image), "label": names.get(folders.get(image, ""), "")}
-        for image in list_unlisted_files([*reader.folder.images], listed)
-    ]
-    return replace(data, spare_rows=spare_rows)
+        stated = {name: origin for name, origin in data.stated.items() if name != "label"}
+        layout = "in class folders, which a table repeats"
+        data = replace(data, rows=rows, layout=layout, stated=stated)
+    return data
 
 
 def import_other_labels(
@@ -97,9 +89,6 @@ def import_other_labels(
     options = reader.options
     folder = reader.folder
     tables = [one for one in reader.candidates if one.other_columns and "mask" not in one.sources]
-    if options.folders and not by_folder:
-        problem = f"no images lie in {options.folders} folders"
-        raise DataError(codes.INVALID_LABEL, problem, where=str(folder.root), fix="check --folders")
     if options.has_targets or options.label_columns or (options.labels and not tables):
         problem = "found no table with such labels for the images"
         fix = "name the columns by --label-column and --file-column, or check their names"
@@ -116,17 +105,13 @@ def import_other_labels(
         return import_label_tables(reader, use, [*map(_use_remaining_column, tables)], None)
     if by_folder:
         fix = (
-            "answer by `p2pftl new --folders LEVELS`, such as class, scanner/class or"
-            " patient/class, or add labels.csv with the columns file,label"
+            "state the paths by --files, as in '{label}/{id}.png', '{site}/{label}/{id}.png' or"
+            " '{patient}/{label}/{id}.png', or add labels.csv with the columns file,label"
         )
         raise DataError(codes.AMBIGUOUS_LAYOUT, by_folder.question, where=str(folder.root), fix=fix)
     # A DICOM series has one label, unless the user lists its files.
     places = {image.parent if reader.is_dicom else image: None for image in folder.images}
     rows = [{"file": format_cell(folder.root, place), "label": ""} for place in places]
-    if not rows:
-        problem = "all images are named like masks"
-        fix = "rename the images' folder, or pair them in a table with the columns file,mask"
-        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(folder.root), fix=fix)
     return ImportedData(use, folder.root, "without labels", rows)
 
 
@@ -215,56 +200,18 @@ def _contradicts_folders(reader: TableReader, matched: MatchedTable, folders: Cl
 
 
 def _import_class_folders(use: str, by_folder: ClassFolders, reader: TableReader) -> ImportedData:
-    folder = reader.folder
-    layout = "in class folders"
-    if by_folder.levels != "class":
-        layout += f", read as {by_folder.levels}"
-    places = [*{(one.scanner, one.patient, one.split) for one in by_folder.labels.values()}]
-    ids_restart = ids_restart_at_sites([p[1] for p in places], [p[2] for p in places])
-    rows = {row["file"]: row for row in _list_folder_rows(use, by_folder, folder, ids_restart)}
-    splits = Counter((scanner, patient) for scanner, patient, _ in places if patient)
-    shared = sum(n > 1 and (ids_restart or one.isdecimal()) for (_, one), n in splits.items())
-    problem = (
-        "occur in several splits, and count as different patients; if they are the same people,"
-        " scores are optimistic until you give --patient-pattern"
-    )
-    warning = DataWarning(codes.PATIENT_IDENTITY, problem, shared, len(splits), "patient folders")
-    return ImportedData(
-        use,
-        folder.root,
-        layout,
-        [*rows.values()],
-        patient_origin="from their folders" if splits and use != "dicom" else "",
-        notes=[warning] if shared and not reader.options.patient_pattern else [],
-    )
-
-
-def _list_folder_rows(
-    use: str, by_folder: ClassFolders, folder: ImageFolder, ids_restart: bool
-) -> Iterator[Row]:
-    """Yield the row of each image, or that of the folder with which the image shares its label.
-
-    Args:
-        ids_restart: whether each split numbers its patients from the start
-    """
-    has_folder_rows = by_folder.levels.endswith("patient")
+    root = reader.folder.root
+    rows = {}
     for image, one in by_folder.labels.items():
-        row = {"label": one.label, "scanner": one.scanner, "split": one.split}
-        path = image
-        if use == "dicom":  # the headers name the patients
-            path = dict(list_folders_along_path(image.parent, folder.root))[one.label]
-        elif one.patient:
-            # Plain numbers start anew in each class. Any other name is one person in all classes.
-            scope = one.label if has_folder_rows and one.patient.isdecimal() else ""
-            part = one.split if ids_restart or one.patient.isdecimal() else ""
-            row["patient"] = "/".join(filter(None, (one.scanner, part, scope, one.patient)))
-            if has_folder_rows and use == "images":
-                path = dict(list_folders_along_path(image.parent, folder.root))[one.patient]
-        yield {"file": format_cell(folder.root, path), **row}
+        # The slices of a DICOM series share their label, and the headers name the patients.
+        folders = dict(list_folders_along_path(image.parent, root)) if use == "dicom" else {}
+        cell = format_cell(root, folders.get(one.label, image))
+        rows[cell] = {"file": cell, "label": one.label, "site": one.site, "split": one.split}
+    return ImportedData(use, root, "in class folders", [*rows.values()])
 
 
 def _make_table_question(problem: str, reader: TableReader) -> DataError:
-    fix = "answer by `p2pftl new` with --labels FILE or --folders class"
+    fix = "answer by --labels FILE, or by a template such as --files '{label}/{id}.png'"
     where = str(reader.folder.root)
     return DataError(codes.AMBIGUOUS_LAYOUT, f"{problem}: which is right?", where=where, fix=fix)
 

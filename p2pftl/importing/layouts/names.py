@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections import defaultdict
 from collections.abc import Iterable
@@ -28,6 +29,20 @@ def list_distinctive_words(name: str) -> tuple[str, ...]:
     general = (SPLIT_WORD, MASK_WORD, _IMAGE_WORD, _FILLER_WORD)
     words = split_words(name)
     return tuple(word for word in words if not any(one.fullmatch(word) for one in general))
+
+
+def name_structure(mask: str, picture: str) -> str:
+    """Return the words that the path of a mask has and that of its picture lacks.
+
+    The number of a folder counts too, as in masks/2/7.png, unless it may be that of the case.
+    """
+    mask = re.sub(r"(?i)(?<=[a-z])masks?(?![a-z])", "", os.path.splitext(mask)[0])
+    shared = list_distinctive_words(picture)
+    words = [word for word in list_distinctive_words(mask) if word not in shared]
+    if not re.search(r"\d", os.path.dirname(picture)) and re.search(r"\d", Path(mask).stem):
+        words += re.findall(r"\d+", os.path.dirname(mask))
+    name = " ".join(dict.fromkeys(word for word in words if word != "ground"))
+    return f"class {name}" if name.isdecimal() else name
 
 
 def map_names_to_splits(names: Iterable[str], *, compare_names: bool = True) -> dict[str, str]:

@@ -50,7 +50,7 @@ def choose_classes_and_size(data: ImportedData, given: Sequence[str]) -> Importe
     """
     sides = _measure_boxes(data)
     owners = {
-        (row.get("patient") or row["file"], box.category)
+        (row.get("patient") or row.get("split_group") or row["file"], box.category)
         for row in data.rows
         for box in data.boxes[row["file"]].boxes
         if not box.is_ignored

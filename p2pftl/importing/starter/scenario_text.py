@@ -27,8 +27,8 @@ ROUNDS = 20
 SMALL_SIDE = 112  # pixels; images up to this size gain nothing from the backbone's usual 224
 _COMMENT_COLUMN = 32
 _COMMENTS = {
-    "manifest": "a row for each case, which you can correct; p2pftl import adds new files",
-    "annotations": "the boxes, which you can correct; p2pftl import adds new files",
+    "manifest": "a row for each case, which you can correct; p2pftl import updates it",
+    "annotations": "the boxes, which you can correct; p2pftl import updates them",
     "exif": "the boxes were drawn on the upright images",
     "pictures": "grey values and pixels instead of HU and mm",
     "targets": "a name for each label column",
@@ -159,8 +159,8 @@ def _render_data(study: Study, case_file: Path, folder: Path | None) -> str:
         comment = derived[key].reason if key in derived else _COMMENTS.get(key, "")
         lines.append(_render_key(key, "" if entries else text, comment))
         lines += _render_entries(entries, "    ")
-    if not study.has_patients:
-        if data.use == "images" and not data.patient_pattern:
+    if not (study.has_patients or any(row.get("split_group") for row in data.rows)):
+        if data.use == "images":
             lines.append(_BLOCK_HINT)
         lines.append(_DECLARATION_HINT)
     return "\n".join(lines)

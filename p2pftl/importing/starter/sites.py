@@ -61,7 +61,7 @@ def list_origins(data: ImportedData) -> list[Sample]:
             "",
             0,
             0,
-            row.get("patient") or row.get("original") or row[data.id_column],
+            row.get("patient") or row.get("split_group") or row[data.id_column],
             row.get("scanner", "") if by_scanner else "",
             row.get("split", ""),
             site=row.get("site", ""),

@@ -12,12 +12,13 @@ from p2pftl.core.utils.terminal_text import format_count, join_names
 from p2pftl.data.cohort import Catalogue, DataSource, Sample, Shard
 from p2pftl.data.findings import classify_note
 from p2pftl.data.sources.boxes import BoxSample
-from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
+from p2pftl.data.sources.listing import NO_PATIENTS_NAMED, SPLIT_GROUPS
 from p2pftl.data.sources.profiles import find_classes
 from p2pftl.data.volumes.accounts import VoxelOutcome
 from p2pftl.data.volumes.picture_masks import are_too_close_for_jpeg, list_written_labels
 from p2pftl.importing.imported_data import ImportedData, Row
 from p2pftl.importing.layouts.names import name_table
+from p2pftl.importing.starter.layout_options import suggest_patient_template
 from p2pftl.importing.starter.sites import SiteTwins
 
 ALL_CLASSES = "all"
@@ -43,8 +44,8 @@ def format_headline(data: ImportedData, source: DataSource, catalogue: Catalogue
     else:
         labels = f"of {count} classes"
     patients = f"of {format_count(len({sample.patient for sample in samples}), 'patient')}"
-    if catalogue.group == "image":
-        patients = "each counted as one patient"
+    if catalogue.group != "patient":
+        patients = "without stated patients"
     noun = "slice" if data.use.startswith("dicom") else "image"
     if source.has_volumes:
         noun = "volume"
@@ -65,14 +66,9 @@ def describe_study(
     yield "labels", data.layout
     if not catalogue.amounts:
         yield topic, ", ".join(f"{name} ({count:,})" for name, count in counts.items())
-    origin = "from the DICOM headers" if data.is_dicom else "one for each folder, or from an array"
-    origin = _describe_patients(data) or origin
-    if catalogue.group == "image":
-        origin = "not named, so scores are too high if a patient has several files"
-        if data.rows:
-            origin += "; see --patient-column and --patient-pattern"
-        if data.patient_origin:
-            origin += f"; {data.patient_origin}"
+    origin = "from the DICOM headers" if data.is_dicom else "from an array"
+    if catalogue.group != "patient" or "patient" in data.stated:
+        origin = _describe_patients(data)
     yield "patients", origin
     if sites.twins:
         names = Counter(getattr(sample, sites.kind) or sample.scanner for sample in samples)
@@ -99,7 +95,7 @@ def describe_update(data: ImportedData, added: Sequence[Row]) -> Iterator[Line]:
     """Yield the lines about the rows that `p2pftl import` has added."""
     if added:
         yield "labels", data.layout
-        yield "patients", _describe_patients(data) or "not named in the table"
+        yield "patients", _describe_patients(data)
     classes = Counter(row["label"] for row in added if row.get("label") and data.label_column)
     if classes:
         yield "classes", ", ".join(f"{name} ({count:,})" for name, count in sorted(classes.items()))
@@ -111,7 +107,18 @@ def describe_update(data: ImportedData, added: Sequence[Row]) -> Iterator[Line]:
 
 
 def _describe_patients(data: ImportedData) -> str:
-    return f"from {data.stated['patient']}" if "patient" in data.stated else data.patient_origin
+    if "patient" in data.stated:
+        return f"from {data.stated['patient']}"
+    if data.is_dicom:
+        return "from the DICOM headers"
+    text = "not stated, so scores are too high if a patient has several files"
+    if groups := {row.get("split_group", "") for row in data.rows} - {""}:
+        return (
+            f"not stated, so scores may be too high. The names form {len(groups):,} groups, which"
+            " the split keeps together (column split_group). If they are the patients, state it:"
+            f" --files {suggest_patient_template(data) or 'with {patient}'}"
+        )
+    return f"{text}; see {{patient}} in --files, and --patient-column" if data.rows else text
 
 
 def describe_omissions(data: ImportedData, notes: Sequence[str] = ()) -> Iterator[Line]:
@@ -121,15 +128,13 @@ def describe_omissions(data: ImportedData, notes: Sequence[str] = ()) -> Iterato
         notes: the notes of the data source
     """
     texts = [*dict.fromkeys([*map(str, data.notes), *notes])]
-    for text in texts:
-        if _OMISSION.search(text):
-            code, _, rest = text.partition(" ")
-            yield "left out", f"{rest.replace(' left out: ', ': ')} ({code})"
+    for code, _, rest in (text.partition(" ") for text in filter(_OMISSION.search, texts)):
+        yield "left out", f"{rest.replace(' left out: ', ': ')} ({code})"
     tables = Counter(map(name_table, data.unused_tables))
     if names := [name if n == 1 else f"{n} tables {name}" for name, n in tables.items()]:
         yield "not used", f"{', '.join(names)}; --labels and --label-column name a CSV table"
     for text in texts:
-        if not _OMISSION.search(text) and NO_PATIENTS_NAMED not in text:
+        if not (_OMISSION.search(text) or NO_PATIENTS_NAMED in text or SPLIT_GROUPS in text):
             code, _, rest = text.partition(" ")
             yield classify_note(text).value, f"{rest} ({code})"
 

@@ -18,11 +18,14 @@ from p2pftl.core.utils.terminal_text import format_count, join_names
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.previews import write_contact_sheet
 from p2pftl.importing.case_files import name_case_file, write_cases, write_text
+from p2pftl.importing.columns import drop_unusable_columns
 from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.options import ImportOptions
+from p2pftl.importing.patients import check_patients_are_clear
 from p2pftl.importing.recognition import import_folder
 from p2pftl.importing.starter import summary
 from p2pftl.importing.starter.detection import choose_classes_and_size
+from p2pftl.importing.starter.layout_options import describe_layout
 from p2pftl.importing.starter.scenario_text import Study, format_scenario, read_template
 from p2pftl.importing.starter.segmentation import derive_settings
 from p2pftl.importing.starter.sites import choose_twins, list_origins
@@ -35,6 +38,7 @@ from p2pftl.scenario.shards import divide_among_twins, list_scenario_samples
 MIN_PATIENTS = 6  # two for each twin, and two to test on
 MAX_MINUTES = 100_000  # ten weeks of a CPU core, or about a day of a GPU
 _NO_OPTIONS = ImportOptions()
+_EXTRAS = {"volumes": "segmentation", "coco_boxes": "detection", "dicom_boxes": "detection"}
 
 
 @dataclass(frozen=True)
@@ -49,6 +53,7 @@ class StarterScenario:
         todo: a step that the user must complete before running the scenario, or ""
         install: the command that installs missing packages for the pretrained model, or ""
         fault_list: the file that names the faulty files, if any were found
+        layout: the lines with the templates and real paths, which only the terminal may show
     """
 
     path: Path
@@ -60,6 +65,7 @@ class StarterScenario:
     install: str = ""
     method: str = "gossip"
     fault_list: Path | None = None
+    layout: tuple[summary.Line, ...] = ()
 
 
 def write_starter_scenario(
@@ -93,9 +99,9 @@ def write_starter_scenario(
         fix = "use at most 64 letters, digits, '.', '_' and '-', starting with a letter or digit"
         problem = "the file name is not a valid scenario name"
         raise UsageError(codes.INVALID_OPTIONS, problem, where=str(path)[:100], fix=fix)
-    if (options.labels and options.folders) or (data is None and options != _NO_OPTIONS):
-        problem = "the options about the data need --data, and --labels excludes --folders"
-        raise UsageError(codes.INVALID_OPTIONS, problem, fix="give --data and one of the two")
+    if data is None and options != _NO_OPTIONS:
+        problem = "the options about the data need a folder"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="add --data")
     _check_is_free(path, force)
     if data is None:
         _check_budget(minutes, has_masks=False)
@@ -105,6 +111,9 @@ def write_starter_scenario(
     keeps_all = options.classes == (summary.ALL_CLASSES,)
     options = replace(options, classes=()) if keeps_all else options
     imported = import_folder(data, options)
+    check_patients_are_clear(imported, options)
+    layout = (*describe_layout(imported, options),)
+    imported = drop_unusable_columns(imported)
     _check_budget(minutes, has_masks=imported.use == "volumes")
     imported = _select_classes(imported, imported.categories if keeps_all else options.classes)
     imported = add_volume_window(imported)
@@ -133,14 +142,12 @@ def write_starter_scenario(
     text = format_scenario(study, Path(case_file.name), path.parent if is_relative else None)
     write_cases(imported, case_file, options)
     write_text(path, text)
-    missing = list_missing_packages("pretrained")
-    if imported.use == "volumes":
-        missing += list_missing_packages("segmentation")
-    if imported.use.endswith("_boxes"):
-        missing += list_missing_packages("detection")
+    extras = filter(None, ("pretrained", _EXTRAS.get(imported.use)))
+    missing = [name for extra in extras for name in list_missing_packages(extra)]
     return replace(
         starter,
         path=path,
+        layout=layout,
         table=case_file if imported.rows else None,
         install=format_install_command(*missing) if missing and not study.is_3d else "",
         method=study.method,
@@ -179,8 +186,10 @@ class _Trial:
         details += summary.describe_omissions(data, catalogue.notes)
         untested = summary.find_untested_classes(source, catalogue, shards)
         if untested and study.patients >= MIN_PATIENTS:
+            # A structure may be a stray value or file, which a given split does not vouch for.
             has_given_test = any(sample.split == "test" for sample in catalogue.samples)
-            if not (has_chosen_classes or has_given_test or source.targets or data.use == "npz"):
+            is_vouched_for = has_given_test and not source.has_masks
+            if not (has_chosen_classes or is_vouched_for or source.targets or data.use == "npz"):
                 raise summary.make_untested_error(source, catalogue, untested)
             details.append(("note", f"the test set has no case with {join_names(untested)}"))
         if "rounds" in study.derived:

@@ -50,7 +50,7 @@ def test_stray_image_beside_patient_folders_does_not_break_grouping_by_patient(
 ) -> None:
     names = [f"{CLASSES[k % 2]}/patient{k}/{n}.png" for k in range(10) for n in range(3)]
     write_noise(tmp_path, [*names, "ill/overview.png"])
-    assert len({one.patient for one in import_source(tmp_path).list_samples({}, 0).samples}) == 10
+    assert len({one.patient for one in import_source(tmp_path).list_samples({}, 0).samples}) == 11
 
 
 def test_patient_ids_that_differ_in_case_are_one_patient(tmp_path: Path) -> None:

@@ -163,7 +163,7 @@ DIRT = {
     "patient in two splits": Dirt(
         Entry(5, "lesion", "1", "test"), {"patient", "split"}, "E306", left_out=1
     ),
-    "near copy": Dirt(Entry(1, "lesion", "5", offset=1), set(), "E305", word="near"),
+    "near copy": Dirt(Entry(1, "lesion", "5", offset=1), set(), "E305", patients=5, word="near"),
     "patient spelt twice": Dirt(Entry(5, "lesion", "001"), {"patient"}, "E306"),
     "class spelt twice": Dirt(Entry(5, "Lesion", "5"), {"class name"}, "E333", patients=5),
 }

@@ -294,7 +294,7 @@ def test_studies_with_same_pseudonym_count_as_one_patient(tmp_path: Path) -> Non
     assert count_patients(list_folder(tmp_path)) == 2
 
 
-def test_duplicate_images_under_different_ids_count_as_one_patient(tmp_path: Path) -> None:
+def test_duplicate_images_under_different_ids_are_reported_and_merge_nobody(tmp_path: Path) -> None:
     write_studies(tmp_path, 2, slices=2)
     again = make_slice(lay_patient(draw_slice(101), 2, False)[0], 7, **lay_patient(HU, 2, False)[1])
     again.compress(uid.RLELossless)
@@ -304,13 +304,13 @@ def test_duplicate_images_under_different_ids_count_as_one_patient(tmp_path: Pat
     catalogue = list_folder(tmp_path)
     patients = {Path(s.file).parent.name: s.patient for s in catalogue.samples}
     assert len(catalogue.samples) == 5
-    assert patients["1"] == patients["7"] != patients["2"]
+    assert len({patients[name] for name in "172"}) == 3
     assert sum(note.startswith("E305 1 of 7 slices ") for note in catalogue.notes) == 2
     table = write_table(tmp_path, "file,label,split\n1,a,train\n2,b,train\n7,a,test")
     catch_dicom_error(lambda: list_folder(tmp_path, manifest=table), "E305")
 
 
-def test_volumes_with_same_patient_id_or_pixels_count_as_one_patient(tmp_path: Path) -> None:
+def test_volumes_are_one_patient_by_their_id_and_equal_pixels_are_reported(tmp_path: Path) -> None:
     write_studies(tmp_path, 3, slices=3)
     for number in (1, 2, 3):
         save(make_slice(draw_slice(100 + number), 4, 1, number), tmp_path / "4" / f"{number}.dcm")
@@ -318,8 +318,8 @@ def test_volumes_with_same_patient_id_or_pixels_count_as_one_patient(tmp_path: P
         save(follow_up, tmp_path / "5" / f"{number}.dcm")
     table = write_table(tmp_path, "file,label\n1,a\n2,b\n3,a\n4,a\n5,b")
     catalogue = LabelledVolumes(table).list_samples({}, 0)
-    assert [sample.patient[-1] for sample in catalogue.samples] == list("12312")
-    assert catalogue.notes[0].startswith("E305 1 of 5 volumes ")
+    assert [sample.patient[-1] for sample in catalogue.samples] == list("12342")
+    assert any(note.startswith("E305") and "optimistic" in note for note in catalogue.notes)
 
 
 # --- labels and series

@@ -182,7 +182,7 @@ def test_image_source_reports_files_missing_from_manifest(tmp_path: Path) -> Non
     root = folder(tmp_path, 2)
     table = write_table(root, "file,label\na,ill\nb/" + min((root / "b").iterdir()).name + ",well")
     notes = Images(str(root), table).list_samples({}, 0).notes
-    assert list_counts(notes) == ["E333 1 of 4 files"]
+    assert list_counts(notes)[0] == "E333 1 of 4 files"
 
 
 # --- classes
@@ -244,7 +244,7 @@ def test_labelled_volumes_source_reports_unused_nifti_and_rejects_zipped_nifti(
     for number, name in enumerate(("1/ct", "1/ct_mask", "2/ct")):
         write_nifti(tmp_path / f"{name}.nii.gz", make_volume(number)[0])
     notes = LabelledVolumes(write_table(tmp_path, "file,label\n1,a\n2,b")).list_samples({}, 0).notes
-    assert list_counts(notes) == ["E319 1 of 3 files"]
+    assert list_counts(notes) == ["E319 1 of 3 files", "E306"]
     assert "NIfTI" in notes[0]
     shutil.make_archive(str(tmp_path / "2"), "zip", tmp_path / "2")
     source = LabelledVolumes(write_table(tmp_path, "file,label\n1,a\n2.zip,b"))

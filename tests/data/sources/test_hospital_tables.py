@@ -72,14 +72,14 @@ def test_site_class_folders_may_be_missing_or_differ_in_case(tmp_path: Path) -> 
     folder(tmp_path / "north", 2, ("lesion", "normal"))
     (tmp_path / "south" / "Normal").mkdir(parents=True)
     Image.fromarray(levels(7)).save(tmp_path / "south" / "Normal" / "1.png")
-    source = import_source(tmp_path, ImportOptions(folders="scanner/class"))
+    source = import_source(tmp_path, ImportOptions(files="{site}/{label}/*"))
     assert source.list_samples({}, 0).classes == ("lesion", "normal")
 
 
-def test_manifest_folder_row_groups_its_images_as_one_patient(tmp_path: Path) -> None:
+def test_manifest_folder_row_keeps_its_images_together(tmp_path: Path) -> None:
     manifest = table(folder(tmp_path, 3), "file,label\na,ill\nb,well")
     samples = Images(manifest=manifest).list_samples({}, 0).samples
-    assert [(s.label, s.patient) for s in samples] == [(0, "p0001")] * 3 + [(1, "p0002")] * 3
+    assert [(s.label, s.patient) for s in samples] == [(0, "p0001")] * 3 + [(1, "p0004")] * 3
 
 
 @pytest.mark.parametrize(("offset", "suffix"), [(32768, "png"), (1024, "png"), (0, "tif")])

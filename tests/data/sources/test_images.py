@@ -138,10 +138,10 @@ def test_image_source_reads_scanner_and_class_from_nested_folders(tmp_path: Path
         folder(tmp_path / "d" / scanner, 2)
     for i, path in enumerate(sorted((tmp_path / "d" / "GE").rglob("*.png"))):
         Image.fromarray(levels(900 + i)).save(path)
-    catalogue = import_source(tmp_path / "d", ImportOptions(folders="scanner/class")).list_samples(
+    catalogue = import_source(tmp_path / "d", ImportOptions(files="{site}/{label}/*")).list_samples(
         {}, 0
     )
-    assert Counter((s.scanner, catalogue.classes[s.label]) for s in catalogue.samples) == {
+    assert Counter((s.site, catalogue.classes[s.label]) for s in catalogue.samples) == {
         ("GE", "a"): 2, ("GE", "b"): 2, ("SIEMENS", "a"): 2, ("SIEMENS", "b"): 2,
     }  # fmt: skip
 

@@ -97,7 +97,7 @@ def read_segments(folder: Path, mask: np.ndarray, *options: Any) -> Read:
 
 def test_valid_masks_produce_no_warnings(tmp_path: Path) -> None:
     write_case(tmp_path, labels=LABELS)
-    assert Read(tmp_path, NUMBERS).catalogue.notes == ()
+    assert [note[:4] for note in Read(tmp_path, NUMBERS).catalogue.notes] == ["E306"]  # no patients
 
 
 def test_structure_missing_from_nnunet_label_map_counts_as_absent(tmp_path: Path) -> None:
@@ -136,8 +136,8 @@ def test_structure_missing_in_some_cases_warns_unless_declared_complete(tmp_path
     write_case(tmp_path, 1, organ=ORGAN, Laesion=LESION)
     read = Read(tmp_path, NAMES)
     assert read.note(VoxelOutcome.UNMATCHED) == "1"
-    assert read.catalogue.notes[-1].startswith("E345 1 of 2 volumes")
-    assert read.catalogue.notes[-1].endswith("lesion (1)")
+    (note,) = (note for note in read.catalogue.notes if note.startswith("E345 1 of 2 volumes"))
+    assert note.endswith("lesion (1)")
     assert "E345" not in str(Read(tmp_path, NAMES, complete=("lesion",)).catalogue.notes)
 
 

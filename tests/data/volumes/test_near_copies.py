@@ -38,8 +38,8 @@ def list_with_copies(root: Path, copies: int = 3, **keys: Any) -> Catalogue:
     write_nifti(root / "9.nii", add_noise(ORIGINALS[1]), "PIR")
     write_nifti(root / "10.nii", ORIGINALS[2] * 0.97 + 5)
     names = ["8" if k == 8 else f"{k}.nii" for k in range(8 + copies)]
-    lines = [f"{name},{k % 2},{k}" for k, name in enumerate(names)]
-    (root / "labels.csv").write_text("\n".join(["file,label,patient", *lines]))
+    lines = [f"{name},{k % 2}" for k, name in enumerate(names)]
+    (root / "labels.csv").write_text("\n".join(["file,label", *lines]))
     return LabelledVolumes(str(root / "labels.csv"), slices=8, size=16, **keys).list_samples({}, 0)
 
 
@@ -61,7 +61,7 @@ def test_volume_copied_to_another_format_counts_as_same_patient_with_a_warning(
 ) -> None:
     catalogue = merge_near_copies(list_with_copies(tmp_path))
     assert number_patients(catalogue.samples).tolist() == [*range(8), 0, 1, 2]
-    assert catalogue.notes[0].startswith("E305 3 of 11 volumes are near copies")
+    assert catalogue.notes[-1].startswith("E305 3 of 11 volumes are near copies")
 
 
 def test_near_duplicate_segmentation_volumes_count_as_one_patient(tmp_path: Path) -> None:

@@ -28,9 +28,9 @@ def write_table(root: Path, image: str, patients: str) -> str:
 @pytest.mark.parametrize("has_masks", [False, True])
 @pytest.mark.parametrize(
     ("image", "patients", "group"),
-    [("{}.nii", "", "image"), ("{}.nii", "aabc", "patient"), ("{}", "", "patient")],
+    [("{}.nii", "", "image"), ("{}.nii", "aabc", "patient"), ("{}", "", "image")],
 )
-def test_only_a_folder_or_a_table_makes_a_volume_a_patient(
+def test_only_a_table_makes_a_volume_a_patient(
     tmp_path: Path, image: str, patients: str, group: str, has_masks: bool, is_private: bool
 ) -> None:
     table = write_table(tmp_path, image, patients)

@@ -221,10 +221,7 @@ def test_nnunet_pictures_get_the_names_of_their_labels(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "name", ["{role}/case{}_{}.png", slow("p{}/{role}/{}.png"), slow("case{}_slice{}.npz")]
 )
-@pytest.mark.parametrize("is_private", [False, True])
-def test_slices_of_a_patient_are_grouped_by_their_names(
-    tmp_path: Path, name: str, is_private: bool
-) -> None:
+def test_slices_of_a_patient_are_grouped_by_their_names(tmp_path: Path, name: str) -> None:
     data = tmp_path / "data"
     data.mkdir()
     for k in range(3 * COUNT):
@@ -234,9 +231,11 @@ def test_slices_of_a_patient_are_grouped_by_their_names(
         else:
             save(data / name.format(*divmod(k, 3), role="images"), pixels)
             save(data / name.format(*divmod(k, 3), role="masks"), mask)
-    catalogue = replace(start_source(data), independent_patients=is_private).list_samples({}, 0)
-    assert (catalogue.group, catalogue.objection) == ("patient", None)
-    assert [one.patient for one in catalogue.samples] == [f"p{1 + k // 3:04d}" for k in range(24)]
+    catalogue = start_source(data).list_samples({}, 0)
+    assert catalogue.group == "image"
+    assert [one.patient for one in catalogue.samples] == [
+        f"p{1 + k // 3 * 3:04d}" for k in range(24)
+    ]
 
 
 @pytest.mark.parametrize(("tint", "is_lost"), [((59, -30, 0), True), ((0, 0, 0), False)])
@@ -303,7 +302,7 @@ def test_one_mask_changes_the_model_card_only_without_privacy(
 def test_site_recognises_a_picture_that_it_has_classified(tmp_path: Path) -> None:
     write_pictures(tmp_path, "a/{}.png", "a/{}_mask.png")
     classified = import_source(
-        tmp_path, ImportOptions(folders="class"), classes=("a", "b")
+        tmp_path, ImportOptions(files="{label}/{id,[0-9]+}.png"), classes=("a", "b")
     ).list_samples({}, 0)
     assert make_source(tmp_path).list_samples({}, 0).identities == classified.identities
 

@@ -40,6 +40,8 @@ from p2pftl.hospital.membership.decisions import DecisionStore, Seal
 from p2pftl.hospital.membership.site import Site, SiteLimits, SiteTwin, create_site
 from p2pftl.hospital.privacy import sealed_files
 from p2pftl.hospital.privacy.sealed_cohort import hash_samples
+from p2pftl.importing.options import ImportOptions
+from p2pftl.importing.update import import_data
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.lda.site_rows import SiteRows
 from p2pftl.learning.privacy.settings import group_privacy_units
@@ -47,6 +49,7 @@ from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.plan import build_plan_from_federation
 from p2pftl.scenario.schema import Scenario
 from tests.support.cases import keep_fast, slow
+from tests.support.data.layouts import make_noise, write_file
 from tests.support.dirty_cohorts import (
     FAULTS,
     LAYOUTS,
@@ -575,3 +578,74 @@ def test_dp_sgd_card_does_not_reveal_the_only_patient_with_a_study(tmp_path: Pat
     assert runs[0].catalogue.label_unit != runs[1].catalogue.label_unit
     first, second = (describe_models(build_plan_from_federation(run)) for run in runs)
     assert first == second
+
+
+IMPORTS = {
+    "guess": ImportOptions(),
+    "template": ImportOptions(files="{label}/**/{patient,pat[0-9]+}_*.png"),
+    "folders": ImportOptions(files="{label}/{patient}/{id}.png"),
+    "table": ImportOptions(),
+    "table with sides": ImportOptions(),
+}
+LATER_NAMES = ("pat5_{}.png", "pat5/IM{}.png", "pat5/pat5_{}.png", "export{}.png")
+
+
+def import_and_seal(folder: Path, way: str, later: Sequence[str] | None) -> Releases:
+    """Import a site's folder, add the `later` files of `PERSON`, import again, and seal.
+
+    If `later` is None, the folder has no file of that person.
+    """
+    bench = Bench(folder, "picture table")
+    bench.folder = folder / "ct"
+    settings_file = folder / "import.yaml"
+    settings_file.write_text("twins: {ct-01: {path: ct}}")
+    pattern = "pat{}/{}.png" if way == "folders" else "pat{}_{}.png"
+    people = [k for k in range(1, 14) if k != PERSON or later is not None]
+    first = [(k, pattern.format(k, number)) for k in people for number in (1, 2)]
+    second = [(PERSON, name.format(10 + k)) for k, name in enumerate(later or ())]
+    for files in (first, first + second):
+        lines = ["file,label,patient,site"]
+        for number, (person, name) in enumerate(files):
+            label = "ab"[person % 2]
+            write_file(bench.folder / label / name, make_noise(zlib.crc32(name.encode())))
+            side = ("left", "right")[number % 2] if "sides" in way else ""
+            lines.append(f"{label}/{name},{label},MRN{person},{side}")
+        if "table" in way:
+            write_file(bench.folder / "manifest.csv", "\n".join(lines))
+        (update,) = import_data(settings_file, IMPORTS[way])
+    paths: dict[str, Any] = {"path": str(bench.folder), "manifest": str(update.case_file)}
+    limits = SiteLimits(share_scores=True)
+    config = replace(bench.site.config, twins={TWIN: SiteTwin(**paths)}, limits=limits)
+    bench.member = replace(bench.site, config=config, experiment="imported")
+    bench.values = {
+        "name": "imported",
+        "method": "gossip_lda",
+        "seed": 1,
+        "rounds": 2,
+        "topology": {"use": "complete", "twins": 2},
+        "privacy": {"epsilon": 3},
+        "data": {"use": "images", "classes": ["a", "b"], "size": 16, "test": 0.4, **paths},
+    }
+    bench.seal()
+    return compute_releases(bench.reload())
+
+
+@pytest.mark.parametrize("examples", [2, slow(20)])
+@pytest.mark.parametrize("way", [way for way in IMPORTS if way != "guess"])
+def test_one_person_changes_a_release_by_at_most_one_through_import_and_seal(
+    tmp_path: Path, way: str, examples: int
+) -> None:
+    folders = (tmp_path / f"site{number}" for number in itertools.count())
+    without = import_and_seal(next(folders), way, None)
+
+    @settings(max_examples=examples, database=None, phases=[Phase.generate])
+    @given(st.lists(st.sampled_from(LATER_NAMES), min_size=3, max_size=8))
+    def check(later: list[str]) -> None:
+        assert measure_distance(import_and_seal(next(folders), way, later), without) <= SENSITIVITY
+
+    check()
+
+
+def test_guessed_patients_cannot_be_sealed(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="E306"):
+        import_and_seal(tmp_path, "guess", LATER_NAMES)
