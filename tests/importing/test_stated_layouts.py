@@ -213,3 +213,9 @@ def test_drawings_that_fit_the_images_of_another_class_are_inputs_if_declared(tm
         import_folder(tmp_path, ImportOptions(files="{label}/{id}.png"))
     options = ImportOptions(files="{label}/{id}.png", classes=("photo", "drawing"))
     assert len(import_folder(tmp_path, options).rows) == 2 * COUNT
+
+
+def test_numbers_with_other_leading_zeros_pair_in_printed_templates(tmp_path):
+    write_pictures(tmp_path, "scans/i{:04}.png", "Ground/liver_{:03}.png")
+    printed = read_printed_options(import_folder(tmp_path, ImportOptions()))
+    assert (printed.files, printed.masks) == ("scans/i{id}.png", "Ground/liver_{id}.png")

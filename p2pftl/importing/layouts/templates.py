@@ -13,6 +13,7 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
+from p2pftl.data.cells import normalize_id
 from p2pftl.data.grouping import group_by
 from p2pftl.data.path_names import SPLIT_WORD, find_matching_word
 
@@ -69,14 +70,16 @@ def pair_by_fields(
 ) -> dict[Path, list[Path]]:
     """Give each file the masks that agree with it in all fields that both templates have.
 
+    Numbers agree whatever their leading zeros.
+
     Raises:
         DataError: E335 if these fields do not tell the files apart, or pair none
     """
     shared = sorted(next(iter(files.values())).keys() & next(iter(masks.values())).keys())
-    owners = group_by(files, lambda file: tuple(map(files[file].get, shared)))
+    owners = group_by(files, lambda file: tuple(normalize_id(files[file][key]) for key in shared))
     pairs: dict[Path, list[Path]] = {file: [] for file in files}
     for mask, fields in masks.items():
-        found = owners.get(tuple(map(fields.get, shared)), [])
+        found = owners.get(tuple(normalize_id(fields[key]) for key in shared), [])
         if found[1:]:
             problem = (
                 f"a mask fits {len(found):,} files, which agree in the fields of both templates"

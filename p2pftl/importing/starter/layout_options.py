@@ -128,7 +128,8 @@ def _count_common(names: Sequence[Sequence[str]]) -> int:
 
 def _insert_field(text: str, value: str, name: str) -> str:
     """Replace the first occurrence of a value that cuts no word or number by its field."""
-    expression = rf"(?<!\{{){_WHOLE_TOKEN}{re.escape(value)}{_WHOLE_TOKEN}(?!\}})"
+    padded = f"0*{int(value)}" if value.isdecimal() else re.escape(value)
+    expression = rf"(?<!\{{){_WHOLE_TOKEN}{padded}{_WHOLE_TOKEN}(?!\}})"
     return re.sub(expression, f"{{{name}}}", text, count=1, flags=re.IGNORECASE)
 
 

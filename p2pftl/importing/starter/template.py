@@ -265,7 +265,7 @@ def _select_classes(data: ImportedData, classes: Sequence[str]) -> ImportedData:
 
 def _find_todo(data: ImportedData, case_file: Path) -> str:
     if data.is_unlabelled:
-        return f"fill the column {data.label_column} of {case_file}"
+        return f"fill the column {data.label_column} of {case_file}, or see --labels and --files"
     if data.keys.get("structures") == {}:
         steps = (
             _ask_for_patients(len(data.rows)),
