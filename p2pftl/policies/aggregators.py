@@ -66,7 +66,7 @@ class PushSum(Aggregator):
     that it receives. The model is z = x / w. The mixing matrix need only be column-stochastic, so
     the graph may be directed and may change over time. A sender keeps the fraction of a message
     that it knows to be lost. Hence sum w and sum w z are conserved as long as all losses are
-    detected.
+    detected. With `pace.catch_up`, only sum w is, because outdated models are discarded.
 
     Twins store z and w instead of x and w, which stays accurate however small w becomes. The change
     from local training belongs to x, so z moves by that change divided by w. Equal twins then count

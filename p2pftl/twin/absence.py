@@ -34,9 +34,10 @@ table `ROLES` below has all causes, and only `AbsenceRule` applies them, by thes
 4. **A twin keeps its own model while it is absent**, and so for good if it has left.
 5. **The cloud can be behind too**, if the twins also gossip in synchronous rounds. It then averages
    the uploads of the median round, and late ones. A twin in a later round gets no model, and goes
-   on with its neighbours. One in an earlier round skips no further than the model that it gets. A
-   robust cloud takes the uploads of all rounds that are new to it. Unless the gossip is robust too,
-   it is never behind, because the twins' newer models may hold an attacker's.
+   on with its neighbours. Once nobody is missing, it waits for the aggregation of its round if that
+   is the next. A twin in an earlier round skips no further than the model that it gets. A robust
+   cloud takes the uploads of all rounds that are new to it. Unless the gossip is robust too, it is
+   never behind, because the twins' newer models may hold an attacker's.
 
 For example, A, B and C have finished ten rounds when D joins. D uploads a model with one round of
 training. The cloud averages only A, B and C, and sends the result to all four.
@@ -187,15 +188,14 @@ class AbsenceRule:
         # Other roles are reported after the training, when all causes so far are known.
         if current.cause in SCRIPTED_ABSENCES or self.reported in SCRIPTED_ABSENCES:
             self.report_role(current.started_at)
-        # Among changing partners, a twin that is merely slow often skips one round.
-        if skipped > 1 or (twin.topology.static and settings.partners.is_fixed):
-            self._fall_behind(skipped)
+        self._fall_behind(skipped)
 
-    def finish_training(self, t: float, start: Vector) -> None:
+    def finish_training(self, t: float, start: Vector, *, is_overtaken: bool) -> None:
         """Add the last round's late training to the model, or note that this one may be late.
 
         Args:
             start: the n shared parameters before this round's training, [n]
+            is_overtaken: whether a partner has gone on to a later round without the twin
         """
         twin = self._twin
         current = twin.get_round()
@@ -212,6 +212,9 @@ class AbsenceRule:
         elif is_slow and not attendance.was_offline:
             trained = twin.shared_model.vector
             attendance.late_training = LateTraining(twin.shared_ranges, start, trained, seconds)
+        is_outdated = is_overtaken and attendance.was_offline
+        if is_outdated and twin.settings.aggregator.requires_every_update:
+            self._fall_behind(1)  # its peers would merge the outdated update
         if attendance.is_behind and current.has_trained:
             self.apply(Cause.BEHIND)
 
@@ -253,7 +256,8 @@ class AbsenceRule:
         elif current.is_late and not has_model:
             self._fall_behind(current.number - twin.completed)
         elif has_asked and (has_model or not self._is_passed_over(current.number)):
-            attendance.tries = 0 if has_model else max(0, attendance.tries - 1)
+            is_current = has_model and not current.may_be_outdated
+            attendance.tries = 0 if is_current else max(0, attendance.tries - 1)
 
     def record_downtime(self) -> None:
         """Fall behind after an outage, unless peers can refuse an outdated update by its round."""
@@ -267,7 +271,7 @@ class AbsenceRule:
         """Record missed rounds. The current model comes one hop nearer with each try."""
         twin = self._twin
         if self._takes_peer_models:
-            limit = len(twin.settings.everyone) // 2
+            limit = len(twin.settings.everyone) - 1
             if not twin.settings.pace.lockstep:
                 limit = max(limit, ASYNCHRONOUS_TRIES)
             twin.attendance.tries = min(twin.attendance.tries + rounds, limit)
@@ -330,6 +334,8 @@ class RoundState:
         cause: the reason for the twin's `role`. Only `AbsenceRule` changes it.
         is_late: whether the partners moved on without this twin, in any role. It then uses their
             updates although they did not use its own.
+        may_be_outdated: whether push-sum has caught up from a round that its senders had closed.
+            They may be much further on, and would merge the twin's next update all the same.
         has_trained: whether local training has taken a step
         head_start: the seconds that the twin saves by sending its late training again. Its partners
             are still training meanwhile, so it waits longer for them.
@@ -353,6 +359,7 @@ class RoundState:
     device_status: DeviceStatus = field(default_factory=DeviceStatus)
     cause: Cause = Cause.PRESENT
     is_late: bool = False
+    may_be_outdated: bool = False
     has_trained: bool = False
     head_start: float = 0.0
 
@@ -413,7 +420,7 @@ def can_outrun_cloud(settings: ProtocolSettings) -> bool:
 
 def can_be_late(settings: ProtocolSettings, seconds: float) -> bool:
     """Return whether a twin that trains for `seconds` can miss the deadline in every round."""
-    if not settings.pace.lockstep:
+    if not settings.pace.lockstep or settings.aggregator.requires_every_update:
         return False
     if settings.cloud and settings.partners.chooses_none:
         return seconds > settings.cloud.deadline
@@ -459,6 +466,7 @@ class Attendance:
         cloud_reply: the message number of the last model that the twin took from the cloud
         cloud_misses: how often the twin has uploaded in vain since then
         late_training: the twin's last training, for as long as it may have to be sent again
+        first_unsent_round: the round after the last one for which the twin has sent a message
     """
 
     tries: int = 0
@@ -467,6 +475,7 @@ class Attendance:
     cloud_reply: int = NO_REPLY
     cloud_misses: int = 0
     late_training: LateTraining | None = None
+    first_unsent_round: int = 0
 
     @property
     def is_behind(self) -> bool:

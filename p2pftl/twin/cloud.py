@@ -387,12 +387,31 @@ class Cloud:
             )
             self._outputs.append(merged)
         self.memory = reply.memory
+        early = self._find_early_uploads(uploads.keys()) if reply.models else {}
         if reply.models:
-            self.send_models(t, reply.models, declined=uploads.keys() - reply.models.keys())
+            declined = (uploads.keys() - reply.models.keys()) | early.keys()
+            self.send_models(t, reply.models, declined)
         elif self._can_be_behind:  # twins that waited in vain would fall behind their neighbours
             self.send_models(t, {})
         self.finish_round(t)
         self.completed += 1
+        for update in early.values():
+            self.receive_upload(t, update)
+
+    def _find_early_uploads(self, merged: Set[str]) -> dict[str, ReceivedUpdate]:
+        """Return the uploads that wait for the next aggregation, because they belong to its round.
+
+        If they were answered now, their twins would stay ahead of the cloud for good. While a twin
+        is missing they do not wait, because the next aggregation may last until its deadline.
+        """
+        if not self._can_be_behind or any(self._find_missing_twins()):
+            return {}
+        next_round = self.merged_round + self.cloud_settings.every
+        return {
+            name: update
+            for name, update in sorted(self.uploads.items())
+            if name not in merged and update.header.round == next_round
+        }
 
     def average_lasting_values(self, uploads: Mapping[str, Upload]) -> Vector:
         """Store the uploads' lasting values, and return the mean over all twins that count."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
+from itertools import groupby
 from typing import Any
 
 import numpy as np
@@ -81,19 +82,6 @@ def scale_training(
     return np.where(gather_ranges(is_learnt, ranges), scaled, after)
 
 
-def next_round(
-    waiting: Iterable[ReceivedUpdate], completed: int, settings: ProtocolSettings, limit: int
-) -> int:
-    """Return the number of the round that a twin starts next.
-
-    In lockstep a twin that was offline joins the round of its peers, up to `limit`.
-    """
-    if not (settings.pace.lockstep and settings.skips_rounds):
-        return completed
-    rounds = (update.header.round for update in waiting)
-    return max([completed, *(number for number in rounds if number <= limit)])
-
-
 def find_merge_round(number: int, reply: ReceivedUpdate | None, settings: ProtocolSettings) -> int:
     """Return a twin's round number for merging, skipping ahead if the cloud is further on.
 
@@ -136,7 +124,20 @@ def build_merged_event(
         staleness=staleness,
         missing=missing,
         sender_rounds={sender: one for sender, one in rounds.items() if one != current.number},
+        older_updates=tuple(_list_older_updates(updates, weights)),
     )
+
+
+def _list_older_updates(
+    updates: Sequence[WeightedUpdate], weights: Mapping[str, float]
+) -> Iterator[tuple[str, int, float]]:
+    """Yield all updates but each sender's last, with their part of the sender's weight."""
+    for sender, group in groupby(updates, key=lambda update: update.sender):
+        *older, last = group
+        total = sum(update.model.mass for update in (*older, last))
+        for update in older:
+            if total and weights.get(sender):
+                yield sender, update.round, weights[sender] * update.model.mass / total
 
 
 def drop_non_finite_scores(scores: Mapping[str, Any]) -> dict[str, Any]:

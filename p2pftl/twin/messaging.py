@@ -32,8 +32,9 @@ Invariants, in lockstep:
 - Partner selection is a deterministic function of the seed, round and name, so each twin can
   compute which neighbours will send to it.
 - Both ends agree on whether an edge is active, provided that the receipts are correct.
-- At most one update per sender is merged, and updates of later rounds stay in the mailbox. Push-sum
-  is the exception: it merges every update, or mass would be lost.
+- Updates of later rounds stay in the mailbox.
+- At most one update per sender is merged. Push-sum is the exception: it also takes the updates of
+  earlier rounds, or mass would be lost.
 
 References:
 
@@ -227,6 +228,15 @@ def find_peers_not_to_wait_for(waiting: Iterable[ReceivedUpdate], number: int) -
     }
 
 
+def find_peers_past_round(waiting: Iterable[ReceivedUpdate], number: int, t: float) -> set[str]:
+    """Return the peers that are known to wait for round `number` no longer at time `t`."""
+    return {
+        header.sender
+        for header in (update.header for update in waiting)
+        if header.round > number or (header.round == number and header.closes < t)
+    }
+
+
 def find_closing_deadline(
     waiting: Iterable[ReceivedUpdate], current: RoundState, settings: ProtocolSettings
 ) -> float:
@@ -254,8 +264,8 @@ def is_ready_to_merge(
         return False
     if settings.is_closing_round(update.header.round) and current.number < update.header.round:
         return False
-    if settings.aggregator.requires_every_update:
-        return current.role is not Role.SITS_OUT
+    if settings.aggregator.requires_every_update and current.role is Role.SITS_OUT:
+        return False
     return not settings.pace.lockstep or update.header.round <= current.number
 
 
@@ -348,6 +358,26 @@ def collect_teachers(
     ]
 
 
+def find_next_round(
+    waiting: Iterable[ReceivedUpdate],
+    completed: int,
+    limit: int,
+    t: float,
+    *,
+    has_fixed_partners: bool,
+) -> int:
+    """Return the round that a twin in lockstep starts at time `t`, which is at most `limit`.
+
+    An update of a later round shows that a fixed partner has gone on without the twin. Among
+    changing partners, it may come from a fast twin that is still waiting. The twin then skips only
+    once the deadline of a sender has passed.
+    """
+    headers = [update.header for update in waiting if completed <= update.header.round <= limit]
+    if has_fixed_partners or any(header.closes < t for header in headers):
+        return max((header.round for header in headers), default=completed)
+    return completed
+
+
 def find_missed_round(
     waiting: Iterable[ReceivedUpdate], current: RoundState, limit: int, *, is_slow: bool = False
 ) -> int | None:
@@ -363,7 +393,11 @@ def find_missed_round(
     # Over one-way links, only the senders' deadlines can show that the twin is late.
     if is_slow and current.directed and any(one.header.closes < current.sent_at for one in waiting):
         return max(update.header.round for update in waiting)
-    if not current.expected_senders or any(is_edge_active(update, current) for update in waiting):
+    active = [update.header for update in waiting if is_edge_active(update, current)]
+    if any(update.header.closes < current.sent_at for update in waiting):
+        # A partner that sends no model may be just as late, and must not hold the twin back.
+        active = [header for header in active if not header.withheld]
+    if active or not current.expected_senders:
         return None
     return max(
         (

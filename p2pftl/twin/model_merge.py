@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from operator import attrgetter
 from typing import Any, Protocol
 
 from p2pftl.core import events
@@ -99,7 +100,7 @@ class ModelMerge:
         self.updates, self._unused = weight_updates(
             messages, current, twin.settings, now, self._align_update
         )
-        twin.last_merged.update({update.sender: current.number for update in self.updates})
+        twin.last_merged.update({update.sender: update.round for update in self.updates})
 
     def filter_updates(self) -> None:
         """Drop and report the updates that the update filter rejects."""
@@ -134,6 +135,20 @@ class ModelMerge:
         # Each model that the filter refused counts as one of the attackers that the rule expects.
         self._aggregator = self._aggregator.discount_attackers(len(refused))
 
+    def drop_superseded_updates(self) -> None:
+        """Keep only each sender's newest model, and add the mass of the others to the twin's.
+
+        Push-sum needs the mass of a delayed update, but its model would undo later training.
+        """
+        twin = self._twin
+        pace = twin.settings.pace
+        if not (pace.lockstep and pace.catch_up):
+            return
+        newest = {one.sender: one.round for one in sorted(self.updates, key=attrgetter("round"))}
+        mass = sum(one.model.mass for one in self.updates if one.round < newest[one.sender])
+        self.updates = [one for one in self.updates if one.round == newest[one.sender]]
+        twin.shared_model = replace(twin.shared_model, mass=twin.shared_model.mass + mass)
+
     def aggregate(self, updates: list[WeightedUpdate]) -> None:
         """Merge `updates` into the twin's model with the scenario's aggregator."""
         twin = self._twin
@@ -149,7 +164,10 @@ class ModelMerge:
             # The cloud's model already holds the training of all other neighbours.
             headers = (message.header for message in self._messages)
             cut_off = {header.sender for header in headers if header.reply_to == NO_REPLY}
-            self.aggregate([update for update in self.updates if update.sender in cut_off])
+            updates = [update for update in self.updates if update.sender in cut_off]
+            number = twin.get_round().number
+            if find_merge_round(number, reply, twin.settings) == number:  # else they are outdated
+                self.aggregate(updates)
         self._weights = {CLOUD: max(0.0, 1.0 - sum(self._weights.values())), **self._weights}
         number = make_message_number(reply.header.incarnation, reply.header.seq)
         twin.absence.record_cloud_model(number)
@@ -163,13 +181,18 @@ class ModelMerge:
             # Push-sum also delivers the updates of earlier rounds.
             newest = max(update.round for update in self.updates)
             latest = {
-                update.sender: update.model.vector
+                update.sender: update
                 for update in self.updates
                 if update.round == newest or not twin.settings.pace.lockstep
             }
             self._weights = dict.fromkeys(latest, 1 / len(latest))
-            mean = weighted_sum(list(latest.values()), list(self._weights.values()))
+            self.updates = list(latest.values())
+            models = [update.model.vector for update in self.updates]
+            mean = weighted_sum(models, list(self._weights.values()))
             twin.shared_model = replace(twin.shared_model, vector=mean)
+        if aggregator.requires_every_update and twin.settings.pace.lockstep:
+            closes = max(one.header.closes for one in self._messages if not one.header.withheld)
+            twin.get_round().may_be_outdated = closes < self._now
         return any(self._weights.values()) or not aggregator.merges
 
     def finish(self, received: int, *, is_left_out: bool = False) -> None:

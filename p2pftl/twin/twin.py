@@ -66,7 +66,7 @@ from p2pftl.twin.checkpoint import (
 )
 from p2pftl.twin.endpoint import Endpoint
 from p2pftl.twin.interfaces import Bytes, SharedModel, WeightedUpdate
-from p2pftl.twin.merging import align_aggregator_state, next_round, scale_training, score_twin_model
+from p2pftl.twin.merging import align_aggregator_state, scale_training, score_twin_model
 from p2pftl.twin.message_checks import find_round_limit
 from p2pftl.twin.messaging import (
     StartedTraining,
@@ -74,7 +74,9 @@ from p2pftl.twin.messaging import (
     collect_teachers,
     find_closing_deadline,
     find_missed_round,
+    find_next_round,
     find_peers_not_to_wait_for,
+    find_peers_past_round,
     find_round_partners,
     is_ready_to_merge,
     make_message_number,
@@ -174,6 +176,7 @@ class Twin:
         self._outputs: list[io.Output] = []
         # Receiver of each update or upload that awaits its receipt, by message number.
         self._unconfirmed: dict[int, str] = {}
+        self._excuses: set[int] = set()  # numbers of the headers for skipped rounds, likewise
         # Receipts that the twin creates itself, for messages never passed to the driver.
         self._own_receipts: list[io.Receipt] = []
 
@@ -306,8 +309,7 @@ class Twin:
     def _start_round(self, t: float) -> None:
         """Start the next round and request local training, or retire if no round is left."""
         self.attack_hooks.start_round(t)
-        limit = self.find_round_limit(self.completed, in_step=self._is_in_step())
-        number = next_round(self.mailbox.waiting, self.completed, self.settings, limit)
+        number = self._choose_next_round(t)
         if number >= self.settings.rounds and not self.exchange.needs_another_round:
             self._retire(t)
             return
@@ -351,8 +353,10 @@ class Twin:
         current = self.get_round()
         start = self.shared_model.vector
         self._apply_training(t, ended.outcome)
-        self.absence.finish_training(t, start)
+        is_overtaken = self._choose_next_round(t) > current.number
+        self.absence.finish_training(t, start, is_overtaken=is_overtaken)
         self._update_device_status(t)
+        self._excuse_skipped_rounds(t)
         receivers, senders, current.directed = self.find_partners(current.number)
         current.degree = len(receivers)
         current.sent_at = t
@@ -375,7 +379,9 @@ class Twin:
     def _confirm(self, t: float, receipt: io.Receipt) -> None:
         """Process a delivery receipt, and continue once all of the round's receipts are in."""
         receiver = self._unconfirmed.pop(receipt.number, None)
-        if receiver is None:
+        if receipt.number in self._excuses:
+            self._excuses.remove(receipt.number)
+        elif receiver is None:
             self.exchange.confirm(receipt)
         elif self.phase is not RoundPhase.RETIRED:
             if receipt.delivered_at is not None:
@@ -599,12 +605,36 @@ class Twin:
     def _join_missed_round(self) -> None:
         """Skip to the partners' round if their updates show that they have moved on."""
         current = self.get_round()
-        if self.settings.pace.catch_up and not self.settings.aggregator.requires_every_update:
+        if self.settings.pace.catch_up:
             limit = self.find_round_limit(current.number, in_step=False)
             is_slow = self.attendance.late_training is not None
             missed = find_missed_round(self.mailbox.waiting, current, limit, is_slow=is_slow)
             if missed is not None:
                 self.absence.join_late(missed)
+
+    def _excuse_skipped_rounds(self, t: float) -> None:
+        """Send a header for each round that the twin has skipped, to those who may wait for it.
+
+        Otherwise they would wait until their deadline, and then skip a round in turn. The headers
+        leave after training, because a simulation relies on no message being sent earlier.
+        """
+        start = self.attendance.first_unsent_round
+        stop = self.get_round().number
+        self.attendance.first_unsent_round = stop + 1
+        if self.exchange.handles_roles or not self.settings.pace.lockstep:
+            return
+        closes = self.settings.pace.closing_time(t, all_received=False)
+        # Partners that are further back than one round per twin must skip anyway.
+        for number in range(max(start, stop - len(self.settings.everyone)), stop):
+            receivers, _, directed = self.find_partners(number)
+            skipped = RoundState(
+                number, len(receivers), directed, closes=closes, cause=Cause.BEHIND
+            )
+            header = self._build_header("update", t, skipped, NO_PAYLOAD, 0.0)
+            header = replace(header, reply_to=self.attendance.current_cloud_reply)
+            finished = find_peers_past_round(self.mailbox.waiting, number, t)
+            for receiver in sorted({*receivers} - finished):
+                self._excuses.add(self.send_to(receiver, header, NO_PAYLOAD))
 
     def _finish_model(self, t: float, round: int) -> None:
         """Let the task post-process the merged model, if the task supports that."""
@@ -635,6 +665,16 @@ class Twin:
         if self.settings.keep_best and metric.replaces_best(value, peak, images):
             peak = float(value) if metric.is_better(value, peak) else peak
             self.best_model = BestModel(event.round, float(value), model.ranges, model.values, peak)
+
+    def _choose_next_round(self, t: float) -> int:
+        """Return the round to start. In lockstep, a twin that was left behind joins its peers."""
+        settings = self.settings
+        if not (settings.pace.lockstep and settings.skips_rounds):
+            return self.completed
+        limit = self.find_round_limit(self.completed, in_step=self._is_in_step())
+        is_fixed = self.topology.static and settings.partners.is_fixed
+        waiting = self.mailbox.waiting
+        return find_next_round(waiting, self.completed, limit, t, has_fixed_partners=is_fixed)
 
     def _is_in_step(self) -> bool:
         """Return whether the last merge included every partner, except any that are ahead."""
@@ -679,6 +719,15 @@ class Twin:
     def _get_header_ranges(self) -> Ranges:
         """Return the ranges for a header, which must name some even if no parameter is shared."""
         return self.message_ranges or ((0, self.message_layout.size),)
+
+    def _build_header(
+        self, kind: str, t: float, about: RoundState, payload: Bytes, mass: float
+    ) -> MessageHeader:
+        layout = self.message_layout.digest
+        draft = make_round_header_template(
+            kind, t, about, self.settings, layout, self._get_header_ranges(), payload, mass
+        )
+        return replace(draft, sender=self.name, incarnation=self.incarnation)
 
     def _send(self, header: MessageHeader, payload: Bytes, patience: float = math.inf) -> int:
         """Send a message with the next sequence number, and return its unique message number."""
@@ -769,12 +818,7 @@ class Twin:
 
     def build_header(self, kind: str, t: float, payload: Bytes, mass: float) -> MessageHeader:
         """Build a message header for this round, leaving receiver and sequence number unset."""
-        current = self.get_round()
-        layout = self.message_layout.digest
-        draft = make_round_header_template(
-            kind, t, current, self.settings, layout, self._get_header_ranges(), payload, mass
-        )
-        return replace(draft, sender=self.name, incarnation=self.incarnation)
+        return self._build_header(kind, t, self.get_round(), payload, mass)
 
     def send_to(self, receiver: str, header: MessageHeader, payload: Bytes) -> int:
         """Send a message to a twin, and return the number that its receipt will have."""
@@ -790,12 +834,7 @@ class Twin:
         # Never a later round: the signature would prove that this twin has reached it.
         number = self.current_round.number if self.current_round else max(0, self.completed - 1)
         about = RoundState(number, 0, False, closes=t)
-        layout = self.message_layout.digest
-        draft = make_round_header_template(
-            kind, t, about, self.settings, layout, self._get_header_ranges(), payload, 1.0
-        )
-        header = replace(draft, sender=self.name, incarnation=self.incarnation)
-        return self.send_to(receiver, header, payload)
+        return self.send_to(receiver, self._build_header(kind, t, about, payload, 1.0), payload)
 
     def send_update(
         self, t: float, receivers: tuple[str, ...], payload: Bytes, mass: float

@@ -31,3 +31,18 @@ def read_trace(outcome: Outcome) -> npt.NDArray[np.float32]:
     """Return the matrix whose entry [i, k] counts twin k's trainings in twin i's last model."""
     models = [outcome.vectors[name] for name in sorted(outcome.vectors)]
     return np.array(models)[:, : len(models)]
+
+
+@dataclass(frozen=True)
+class Clock(Tracer):
+    """Each training adds 1 to every parameter, which so counts the rounds of training."""
+
+    def train_locally(
+        self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
+    ) -> LocalTrainingResult:
+        return LocalTrainingResult(vector + 1, 0.0, self.samples, 1, 1.0)
+
+
+def read_clocks(outcome: Outcome) -> dict[str, float]:
+    """Return the rounds of training in each twin's last model, after a run with `Clock`."""
+    return {name: float(model[0]) for name, model in outcome.vectors.items()}

@@ -95,8 +95,7 @@ def test_returning_twin_undoes_no_training_and_contributes_again(
     outcome = simulate(run, tmp_path)
     check_history(outcome, run)
     model = outcome.vectors["ct-03"]
-    # Push-sum merges the updates of adjacent rounds too.
-    assert model.sum() == pytest.approx(ROUNDS, abs=0.6 if method == "push-sum" else 1e-3)
+    assert model.sum() == pytest.approx(ROUNDS, abs=1e-3)
     assert model[4] > 0.15
 
 
@@ -167,6 +166,14 @@ def test_slow_twin_contributes_even_if_it_misses_every_deadline(
     assert model[4] > 0.15
     if method != "push-sum":  # it merges the updates of earlier rounds too
         assert model.sum() == pytest.approx(ROUNDS, abs=1e-3)
+
+
+def test_twin_that_resends_its_late_training_waits_while_its_partners_train(tmp_path: Path) -> None:
+    run = build_run("gossip", **STRAGGLERS["all train longer than the deadline"])
+    outcome = simulate(run, tmp_path)
+    resent = next(one for one in outcome.of(events.TrainingCarriedOver) if one.twin == "ct-04")
+    merges = {(one.twin, one.round): one for one in outcome.of(events.Merged)}
+    assert merges["ct-04", resent.round].weights == pytest.approx({"ct-03": 1 / 3, "ct-05": 1 / 3})
 
 
 def test_slow_twin_contributes_over_one_way_links(tmp_path: Path) -> None:

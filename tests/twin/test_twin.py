@@ -399,11 +399,12 @@ class Tapped(LocalExecutor):
         parcel = self._in_flight[turn]
         assert parcel.payload is not None
         said = msgpack.unpackb(parcel.head[MESSAGE_PREFIX.size :])
-        values = Dense().decode(parcel.payload.data, LAYOUT.size).values.astype(np.float64)
-        self.messages[parcel.sender, parcel.receiver, said["round"]] = (
-            said["mass"],
-            said["mass"] * values,
-        )
+        if said["mass"]:  # the header for a skipped round has neither mass nor values
+            values = Dense().decode(parcel.payload.data, LAYOUT.size).values.astype(np.float64)
+            self.messages[parcel.sender, parcel.receiver, said["round"]] = (
+                said["mass"],
+                said["mass"] * values,
+            )
         return super()._deliver(turn)
 
 
@@ -442,6 +443,19 @@ def mass_and_sum(run: Toy, folder: Path) -> tuple[float, Matrix, Matrix]:
     )
 
 
+def test_push_sum_keeps_the_mass_of_updates_that_an_outage_has_delayed(tmp_path: Path) -> None:
+    run = toy(
+        topologies.Ring(twins=5).build(1),
+        rounds=12,
+        round_seconds=10.0,
+        aggregator=PushSum(),
+        pace=Synchronous(3.0),
+        incidents=[Outage("ct-04", 0.2, 69.9)],
+    )
+    mass, _, _ = mass_and_sum(run, tmp_path)
+    assert mass == pytest.approx(5, rel=1e-12)
+
+
 DIRECTED = {
     "one-way partners": (topologies.Complete(twins=7), RandomNeighbours(2, directed=True)),
     "one-way partners on a star": (topologies.Star(twins=6), RandomNeighbours(1, directed=True)),
@@ -453,7 +467,11 @@ DIRECTED = {
 }
 
 
-@cross(case=DIRECTED, pace=paces(5.0), loss={"lossless": 0.0, "lossy": 0.3})
+@cross(
+    case=DIRECTED,
+    pace=paces(5.0) | {"synchronous": Synchronous(5.0, catch_up=False)},
+    loss={"lossless": 0.0, "lossy": 0.3},
+)
 def test_push_sum_conserves_mass_and_sum_on_directed_and_time_varying_graphs(
     case: Any, pace: Any, loss: float, tmp_path: Path
 ) -> None:

@@ -82,6 +82,8 @@ class Merged(Event):
         staleness: mean age of the updates, virtual seconds
         missing: partners whose update did not arrive in time
         sender_rounds: the round of each sender's newest merged update, if it differs from `round`
+        older_updates: sender, round and weight of each further update, if push-sum has merged
+            several of one sender. `weights` includes them.
         members: the twins in the mean of a spanning tree, as a little-endian bit mask over the
             sorted names. `weights` then names the neighbours through which their models came.
     """
@@ -91,6 +93,9 @@ class Merged(Event):
     staleness: float
     missing: tuple[str, ...] = ()
     sender_rounds: Mapping[str, int] = field(default_factory=dict, metadata={"digest": False})
+    older_updates: tuple[tuple[str, int, float], ...] = field(
+        default=(), metadata={"digest": False}
+    )
     members: bytes = field(default=b"", metadata={"digest": False})
 
 
