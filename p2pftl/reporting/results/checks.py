@@ -33,7 +33,7 @@ from p2pftl.reporting.results.evaluation.headline import (
     may_divide_patients,
 )
 from p2pftl.reporting.results.evidence import Evidence
-from p2pftl.reporting.results.missed_rounds import INTERRUPTIONS, describe_missed_rounds
+from p2pftl.reporting.results.missed_rounds import describe_missed_rounds
 from p2pftl.reporting.results.privacy import describe_privacy_scope, list_noise_warnings
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
@@ -234,7 +234,7 @@ def _describe_unfinished_twins(run: Evidence) -> str:
 def _check_missed_rounds(run: Evidence) -> Iterator[Finding]:
     """Yield the missed rounds, and tell scripted ones from the others."""
     state = run.state
-    unscripted = state.missed_rounds.count_by_twin(state.rounds, scripted=False)
+    unscripted = state.missed_rounds.count_by_twin(state.rounds, Level.WARNING)
     missed = describe_missed_rounds(unscripted)
     if state.site and unscripted.keys() - {row.name for row in state.local_twin_statuses}:
         # A site cannot tell a peer's outage from the loss of its own connection.
@@ -243,7 +243,10 @@ def _check_missed_rounds(run: Evidence) -> Iterator[Finding]:
     if missed or not state.status:  # a prediction that did not come true is of no interest
         for text in run.facts.deadline_warnings:
             yield Finding(codes.SHORT_DEADLINE, Level.WARNING, text)
-    if scripted := state.missed_rounds.count_by_twin(state.rounds, scripted=True):
+    if delayed := state.missed_rounds.count_by_twin(state.rounds, Level.NOTE):
+        text = f"{describe_missed_rounds(delayed)}, in the delays that followed an incident"
+        yield Finding(codes.MISSED_ROUNDS, Level.NOTE, text)
+    if scripted := state.missed_rounds.count_by_twin(state.rounds, Level.SCRIPTED):
         text = f"{describe_missed_rounds(scripted)}, as scripted"
         yield Finding(codes.MISSED_ROUNDS, Level.SCRIPTED, text)
 
@@ -265,16 +268,13 @@ def _may_overwrite_gossip(run: Evidence) -> bool:
 
 
 def _describe_lagging_twins(run: Evidence) -> str:
-    """Name the twins that are present at the end, but have not made up for their missed rounds."""
-    state = run.state
-    hindered = {*state.missed_rounds.count_by_twin(state.rounds)}
-    hindered.update(*(one["twins"] for one in run.facts.incidents if one["kind"] in INTERRUPTIONS))
+    """Name the twins that are present at the end, but have not recovered from the faults."""
     need = (
         "a denser graph" if run.facts.robustness.get("stranded") else "more rounds with the others"
     )
-    names = join_names(sorted(state.lags.find_twins_behind(hindered) - state.influence.gone))
+    names = join_names(sorted(run.state.find_twins_behind()))
     return names and (
-        f"some twins missed rounds, and their last models seem to be behind the others: {names}."
+        f"after the faults, the last models of some twins seem to be behind the others: {names}."
         f" To catch up, they need {need}"
     )
 

@@ -3,8 +3,13 @@
 A twin *misses* a round if it skips the round, if a partner or the server merges without its model,
 or if it gets no reply from the server. A twin that the server did not sample misses nothing.
 
-A miss is *scripted* if the scenario's incidents or lossy links explain it. A missed deadline counts
-as scripted only after an incident, and only if the plan found the deadlines long enough.
+Each miss has the level of the finding that reports it:
+
+- `SCRIPTED`: the twin or the server was absent, a link lost the message, or the twin missed a
+  deadline while an incident of its own was in effect.
+- `NOTE`: it missed a deadline after any other incident. For example, it had waited for an absent
+  neighbour, and was then late for its other one. The scenario does not script this.
+- `WARNING`: any other miss, and any missed deadline that the plan found too short.
 """
 
 from __future__ import annotations
@@ -16,6 +21,7 @@ from statistics import median_low
 
 from p2pftl.core import events
 from p2pftl.core.events.facts import IncidentInfo
+from p2pftl.core.findings import Level
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.plan_facts import PlanInfo
 from p2pftl.topology.graph import CLOUD
@@ -43,7 +49,7 @@ class MissedRounds:
         self._training: dict[str, int] = {}  # the round for which each twin trains
         self._rounds = 0
         self._now = 0.0
-        self._delayed_by_script: set[tuple[str, int]] = set()  # twin and round
+        self._levels: dict[tuple[str, int], Level] = {}  # by twin and round
 
     def apply_event(self, event: events.Event) -> None:
         """Update the record of missed training rounds with one event from the run's log."""
@@ -80,13 +86,13 @@ class MissedRounds:
                 self._facts = PlanInfo.from_mapping(event.facts)
                 self._rounds = event.rounds
 
-    def count_by_twin(self, rounds: int, *, scripted: bool | None = None) -> MissedCounts:
+    def count_by_twin(self, rounds: int, level: Level | None = None) -> MissedCounts:
         """Count the training rounds that each honest twin missed, by cause.
 
         Only the first `rounds` rounds count. Twins that missed none are left out.
 
         Args:
-            scripted: True for only the scripted misses, False for only the others
+            level: counts only the misses of this level, if it is given
         """
         facts = self._facts
         sums_statistics = facts.secure_aggregation and facts.policies.get("exchange") == "records"
@@ -97,7 +103,7 @@ class MissedRounds:
                 Counter(
                     cause
                     for round, cause in causes.items()
-                    if round < rounds and scripted in (None, self._is_scripted(twin, round))
+                    if round < rounds and level in (None, self._levels[twin, round])
                 )
             )
             for twin, causes in sorted(self._causes.items())
@@ -107,25 +113,33 @@ class MissedRounds:
         }
 
     def _add(self, twin: str, round: int, cause: str) -> None:
-        if round in self._causes[twin]:
-            return
+        if round not in self._causes[twin]:
+            self._set_cause(twin, round, cause)
+
+    def _set_cause(self, twin: str, round: int, cause: str) -> None:
         self._causes[twin][round] = cause
-        can_be_delay = cause != "update_filter" and not self._facts.deadline_warnings
-        if can_be_delay and self._has_had_incident(round):
-            self._delayed_by_script.add((twin, round))
+        self._levels[twin, round] = self._choose_level(twin, round, cause)
 
-    def _is_scripted(self, twin: str, round: int) -> bool:
-        is_direct = self._causes[twin][round] in (*_ABSENCES, "server down", "lost message")
-        return is_direct or (twin, round) in self._delayed_by_script
+    def _choose_level(self, twin: str, round: int, cause: str) -> Level:
+        if cause in (*_ABSENCES, "server down", "lost message"):
+            return Level.SCRIPTED
+        if cause == "update_filter" or self._facts.deadline_warnings:
+            return Level.WARNING
+        recent = self._list_incidents(self._previously_closed_at.get(twin, 0.0), round, round + 1)
+        if any(twin in one["twins"] for one in recent):
+            return Level.SCRIPTED
+        return Level.NOTE if self._list_incidents(0.0, 0, round + 1) else Level.WARNING
 
-    def _has_had_incident(self, round: int) -> bool:
-        """Return whether an incident has disturbed the network. Its delays outlast it."""
-        clocks = (self._facts.incidents, self._now), (self._facts.round_incidents, round + 1)
-        return any(
-            one["kind"] in NETWORK_INCIDENTS and is_in_effect(one, 0, now)
-            for incidents, now in clocks
+    def _list_incidents(self, since: float, first: int, last: int) -> list[IncidentInfo]:
+        """Return the network's incidents since a time, or in the rounds `first` to `last`."""
+        facts = self._facts
+        clocks = (facts.incidents, since, self._now), (facts.round_incidents, first, last)
+        return [
+            one
+            for incidents, start, stop in clocks
             for one in incidents
-        )
+            if one["kind"] in NETWORK_INCIDENTS and is_in_effect(one, start, stop)
+        ]
 
     def _is_awaited(self, message: events.MessageSent) -> bool:
         """Return whether a sent model's receiver waits for it before aggregating that round.
@@ -191,16 +205,16 @@ class MissedRounds:
             return
         has_gossip = self._facts.policies.get("partners") != "none"
         deadline = "pace.deadline" if has_gossip else "cloud.deadline"
-        latest_cause = next(reversed(self._causes[twin].values()), deadline)
+        latest_cause = self._causes[twin].get(skipped.start - 1, deadline)
         # After an absence, a twin may first finish the round that was interrupted.
         absence = self._find_absence(twin, self._previously_closed_at.get(twin, 0.0), t)
-        for round in skipped:
-            self._add(twin, round, absence or latest_cause)
+        for round in skipped:  # a header for such a round may be late or lost, but is not the cause
+            self._set_cause(twin, round, absence or latest_cause)
 
     def _add_scripted_absence(self, twin: str, round: int) -> None:
         for incident in self._facts.round_incidents:
             if is_absent(incident, twin, round + 1, round + 1):
-                self._causes[twin][round] = incident["kind"]
+                self._set_cause(twin, round, incident["kind"])
 
     def _find_absence(self, name: str, start: float, stop: float) -> str:
         """Find why a twin or the server was offline during a period, such as a crash or outage.

@@ -14,6 +14,7 @@ from typing import Any
 
 from p2pftl.core import codes, events
 from p2pftl.core.events import Event
+from p2pftl.core.findings import Level
 from p2pftl.core.metrics import Metric, MetricSet, count_scored_images
 from p2pftl.reporting.results.formatting import format_count, format_metric, format_scanner
 from p2pftl.reporting.results.influence import InfluenceTracker
@@ -425,14 +426,24 @@ class RunState:
                 return f"training has not converged: {split} {gain}; try more rounds"
         return ""
 
+    def find_twins_behind(self) -> set[str]:
+        """Return the twins that are present at the end, but whose models lack training.
+
+        The result is empty in a run without faults, in which twins may lag only by design.
+        """
+        has_incidents = any(one["kind"] in NETWORK_INCIDENTS for one in self.facts.incidents)
+        if not (has_incidents or self.missed_rounds.count_by_twin(self.rounds)):
+            return set()
+        return self.lags.find_twins_behind() - self.influence.gone - self.facts.attacks.keys()
+
     def is_separation_scripted(self) -> bool:
         """Return whether only scripted incidents can have left twins unheard or separate."""
         is_connected = self.facts.cloud or self.facts.topology.get("diameter") is not None
-        has_other_misses = self.missed_rounds.count_by_twin(self.rounds, scripted=False)
+        has_other_misses = self.missed_rounds.count_by_twin(self.rounds, Level.WARNING)
         if not is_connected or has_other_misses or self.unscripted_losses or self.accepted_nobody:
             return False
         if not self.influence.find_groups():
-            hindered = self.missed_rounds.count_by_twin(self.rounds, scripted=True)
+            hindered = self.missed_rounds.count_by_twin(self.rounds, Level.SCRIPTED)
             return hindered.keys() >= {*self.influence.list_unheard()}
         clocks = (self.facts.incidents, self.now), (self.facts.round_incidents, self.rounds)
         return any(

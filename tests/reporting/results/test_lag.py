@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from p2pftl.core import codes, events
-from p2pftl.policies.aggregators import WeightedMean
+from p2pftl.policies.aggregators import PushSum, WeightedMean
+from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.robust import GeometricMedian, NearestNeighbourMixing
 from p2pftl.reporting.results.checks import assess
 from p2pftl.reporting.results.evidence import Evidence
@@ -17,8 +18,9 @@ from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.topology.incidents import Outage
 from p2pftl.topology.links import Link
-from p2pftl.topology.topologies import Ring
+from p2pftl.topology.topologies import Line, Ring
 from tests.support.cases import slow
+from tests.support.reporting.toy_state import build_run_state
 from tests.support.textbook import run_scenario, write_textbook_scenario
 from tests.support.toys import Outcome, simulate, toy
 from tests.support.tracer import Tracer
@@ -74,6 +76,28 @@ def test_simulation_and_live_sites_name_the_models_that_lack_training(
         assert find_twins_behind(outcome, is_robust=is_robust, site=site) == {site} & {*expected}
 
 
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [(WeightedMean(), {"ct-01", "ct-02"}), (PushSum(), {"ct-01", "ct-02", "ct-03"})],
+    ids=["mean", "push-sum"],
+)
+def test_twins_that_average_with_outdated_twins_end_behind(
+    rule: Any, expected: set[str], tmp_path: Path
+) -> None:
+    run = toy(
+        Line(twins=5).build(1),
+        rounds=12,
+        task=Tracer,
+        aggregator=rule,
+        pace=Synchronous(0.5, catch_up=False),
+        link=Link(timeout=0),
+        incidents=[Outage(name, 0.7, 5.0) for name in ("ct-01", "ct-02")],
+    )
+    outcome = simulate(run, tmp_path)
+    assert find_outdated_models(outcome) == expected
+    assert build_run_state(run, outcome).find_twins_behind() == expected
+
+
 def script_outages(names: list[str], **keys: Any) -> list[dict[str, Any]]:
     outage = {"kind": "outage", "at": 2, "until": 7, "unit": "rounds", **keys}
     return [{**outage, "twin": name} for name in names]
@@ -126,7 +150,7 @@ def test_returning_twin_ends_behind_only_if_its_neighbours_have_left(
 ) -> None:
     incidents = script_outages(["ct-02"], until=5)
     if is_alone:
-        incidents += script_outages(["ct-01", "ct-03"], at=4, until=None)
+        incidents += script_outages(["ct-01", "ct-03"], at=3, until=None)
     ring = {"method": "gossip", "topology": {"use": "ring", "twins": 5}, "training": {"steps": 1}}
     file = write_textbook_scenario(tmp_path, rounds=12, incidents=incidents, **(ring | keys))
     findings = load_run(run_scenario(file).folder).findings
