@@ -25,6 +25,7 @@ from p2pftl.twin.twin import Twin
 from tests.fault_simulator.invariants import check_events
 from tests.fault_simulator.mass import sum_mass
 from tests.fault_simulator.merges import MergeLog
+from tests.fault_simulator.recovery import MEMORY_FOLDER, check_recovery
 from tests.fault_simulator.scenario import FaultScenario, draw_scenario
 from tests.fault_simulator.secure_sums import SumLog
 from tests.fault_simulator.swarm import SimulatedProcesses
@@ -33,8 +34,6 @@ from tests.fault_simulator.violation import InvariantViolation
 from tests.support.toys import Outcome, Toy
 
 SHOWN_EVENTS = 20
-
-MEMORY_FOLDER = Path("/dev/shm")  # files there need no disk
 
 
 @dataclass(frozen=True)
@@ -238,6 +237,10 @@ def check_seed(seed: int) -> Failure | None:
     except Exception as error:
         events = tuple(map(str, simulation.events[-SHOWN_EVENTS:]))
         return Failure(seed, _describe_error(error), events)
+    try:
+        check_recovery(scenario)
+    except Exception as error:  # its runs are others, so the events above would mislead
+        return Failure(seed, _describe_error(error))
     return None
 
 

@@ -16,12 +16,14 @@ import pytest
 
 from p2pftl.policies.aggregators import PushSum, WeightedMean
 from p2pftl.policies.exchanges import tree_parts as tree
+from p2pftl.reporting.results.lag import LagTracker
 from p2pftl.simulation.event_queue import EventQueue, EventQueueState
 from p2pftl.simulation.lookahead import SafeTimeTracker
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.interfaces import SharedModel
 from p2pftl.twin.secure_aggregation.contributor import Contributor
 from p2pftl.twin.transport.mailbox import Mailbox, SeenMessages
+from p2pftl.twin.twin import Twin
 from tests.fault_simulator.__main__ import explain_seed
 from tests.fault_simulator.scenario import (
     CUSTOM_EXCHANGE_SEEDS,
@@ -34,19 +36,23 @@ from tests.fault_simulator.simulate import check_seed
 from tests.support.cases import keep_fast, slow
 
 FOUND = {
+    300: "twins with changing partners made each other skip rounds for good",
     337: "a twin that died in its last round continued in the past of the others",
     487: "a crash that was scripted for the time when its twin was dead came late",
     510: "a message of a process that died before it reported it arrived too late",
     688: "what followed a scripted incident after the last round depended on the workers' order",
+    871: "twins that had got ahead of the cloud stayed so",
     1121: "a twin that died again at once continued before its last revival",
+    1327: "an upload that was lost counted as training in the model of the cloud",
     1626: "the weights of a merge were above 1 if neighbours change between rounds",
     6035: "a twin that died after its last round was revived before an incident that was past",
     11382: "a run could not pause if it waited only for a scripted crash",
     21996: "a twin that crashed in its last round, as scripted, sent messages into others' past",
+    900002: "two twins skipped rounds in turn, and each waited for the other",
 }
 
 
-@pytest.mark.parametrize("seed", keep_fast(FOUND, 337, 688, 6035))
+@pytest.mark.parametrize("seed", keep_fast(FOUND, 300, 337, 688, 871, 6035, 900002))
 def test_fault_simulation_passes_on_regression_seeds(seed: int) -> None:
     assert check_seed(seed) is None, FOUND[seed]
 
@@ -147,6 +153,13 @@ BREAKAGES = {
         "too late|already",
     ),
     "a checkpoint is incomplete": (EventQueue, "restore_state", _forget_messages, "ends 0 times"),
+    "skipped rounds are not excused": (
+        Twin,
+        "_excuse_skipped_rounds",
+        lambda *arguments: None,
+        "at a deadline",
+    ),
+    "no lag is reported": (LagTracker, "find_twins_behind", lambda self: set(), "unreported"),
 }
 
 
