@@ -12,6 +12,7 @@ import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,11 +20,16 @@ import numpy.typing as npt
 from scipy.special import log_softmax
 
 from p2pftl.core.intervals import compute_auroc
-from p2pftl.gossip_lda.heads import LocalData, PeerStatistics, fit_site_head
+from p2pftl.gossip_lda.heads import LocalData, PeerStatistics, SiteHead, fit_site_head
+from p2pftl.gossip_lda.private import statistics as private
+from p2pftl.gossip_lda.private.contributions import sum_patient_statistics
+from p2pftl.gossip_lda.private.heads import fit_private_site_head, standardise_head
 from p2pftl.gossip_lda.record import FactorRecord, add_records
 from p2pftl.learning.lda.class_statistics import REGRESSION
+from p2pftl.learning.lda.projection import Floats, Projection
 from p2pftl.learning.lda.ridge import LinearHead, Penalty
 from p2pftl.learning.lda.site_rows import Labels, SiteRows
+from p2pftl.learning.privacy.settings import Privacy
 
 # Trials over all sites, by the number of patients
 TRIALS = {"10": 36, "20": 9, "50": 9, "all": 9, "4": 18}
@@ -33,16 +39,33 @@ SKEWED_TRIALS = 12
 SKEWED_SITES = 8
 ALPHA = 0.1
 UNLIKE_SCANNERS = ("GE-LightSpeed16", "Philips", "Siemens")
+EPSILON = 3
+PRIVATE_CASES = {
+    "breast ultrasound": "breast_us",
+    "nodules": "lidc_nodules",
+    "nodules, unlike labels": "lidc_nodules",
+    "three classes, random sites": "covid_xray",
+}
 
 
 class Trial(NamedTuple):
     own: SiteRows
-    peers: list[FactorRecord]
+    peers: list[SiteRows]
     test: SiteRows
 
 
+# The trials of a case have the same peers.
+sum_clipped = lru_cache(maxsize=32)(sum_patient_statistics)
+
+
+@lru_cache(maxsize=32)
 def make_record(rows: SiteRows) -> FactorRecord:
     return FactorRecord.from_rows((rows, rows.mask_usable_rows()))
+
+
+def make_local_data(rows: SiteRows) -> LocalData:
+    everyone = rows.mask_usable_rows()
+    return LocalData(rows, rows.select_rows(~everyone), everyone, make_record(rows))
 
 
 def list_small_sites(
@@ -50,7 +73,6 @@ def list_small_sites(
 ) -> Iterator[tuple[str, Trial]]:
     """Yield trials in which one site trains on few patients, and is tested on its others."""
     cohorts = [rows.select_rows(sites == name) for name in np.unique(sites)]
-    records = [*map(make_record, cohorts)]
     generator = np.random.default_rng(1)
     for size, count in trials.items():
         for number in range(count):
@@ -66,7 +88,7 @@ def list_small_sites(
                 test = cohort.select_rows(~is_drawn)
                 if own.count_patients().all() and test.count_patients().all():
                     break
-            yield f"{size} patients", Trial(own, records[:k] + records[k + 1 :], test)
+            yield f"{size} patients", Trial(own, cohorts[:k] + cohorts[k + 1 :], test)
 
 
 def list_labels_of_small_sites(
@@ -83,7 +105,7 @@ def list_labels_of_small_sites(
         is_drawn = np.isin(rows.patients, drawn)
         others = np.unique(sites[sites != name])
         for block in blocks:
-            peers = [make_record(block.select_rows(sites == other)) for other in others]
+            peers = [block.select_rows(sites == other) for other in others]
             test = block.select_rows((sites == name) & ~is_drawn)
             if test.count_patients().all():
                 yield "10 patients", Trial(block.select_rows(is_drawn), peers, test)
@@ -102,7 +124,7 @@ def list_skewed_sites(rows: SiteRows) -> Iterator[tuple[str, Trial]]:
         names = generator.permutation(np.unique(sites[sites >= 0]))
         own, *peers = (rows.select_rows(sites == name) for name in names)
         test = rows.select_rows(sites < 0)
-        yield f"Dirichlet {ALPHA}", Trial(own, [*map(make_record, peers)], test)
+        yield f"Dirichlet {ALPHA}", Trial(own, peers, test)
 
 
 def score_head(head: LinearHead | None, temperature: float, test: SiteRows) -> float:
@@ -127,20 +149,59 @@ def measure_balanced_accuracy(head: LinearHead | None, test: SiteRows) -> float:
     return float(100 * np.mean(recalls))
 
 
-def run_trial(trial: Trial) -> tuple[float, float, float]:
-    """Return the site head's gain over training alone, its balanced accuracy and CPU seconds."""
-    own = trial.own
-    everyone = own.mask_usable_rows()
-    local = LocalData(own, own.select_rows(~everyone), everyone, make_record(own))
-    total = add_records([local.record, *trial.peers], [1.0] * (1 + len(trial.peers)))
+def measure_log_loss(head: LinearHead | None, temperature: float, test: SiteRows) -> float:
+    """Return the mean of the classes' log losses in nats."""
+    losses = -log_softmax(test.apply_head(head) / temperature, 1)
+    return float(np.mean([losses[test.labels == k, k].mean() for k in range(test.classes)]))
+
+
+def score_trial(trial: Trial, site: SiteHead, shared: LinearHead | None) -> dict[str, float]:
+    """Return the site head's gain over training alone, and the balanced accuracies."""
+    head = site.head or shared
+    temperature = site.temperature or 1.0
+    alone = make_record(trial.own).make_ridge(Penalty()).fit_head()
+    return {
+        "gain": score_head(head, temperature, trial.test) - score_head(alone, 1.0, trial.test),
+        "accuracy": measure_balanced_accuracy(head, trial.test),
+        "shared_accuracy": measure_balanced_accuracy(shared, trial.test),
+    }
+
+
+def run_trial(trial: Trial) -> dict[str, float]:
+    """Return the figures of `score_trial` and the CPU seconds, for exact records."""
+    local = make_local_data(trial.own)
+    records = [*map(make_record, trial.peers)]
+    total = add_records([local.record, *records], [1.0] * (1 + len(records)))
     shared = total.make_ridge(Penalty()).fit_head()
-    peers = {str(k): PeerStatistics(record) for k, record in enumerate(trial.peers)}
+    peers = {str(k): PeerStatistics(record) for k, record in enumerate(records)}
     start = time.process_time()
     site = fit_site_head(local, total, peers, Penalty())
     seconds = time.process_time() - start
-    joined = score_head(site.head or shared, site.temperature or 1.0, trial.test)
-    alone = score_head(local.record.make_ridge(Penalty()).fit_head(), 1.0, trial.test)
-    return joined - alone, measure_balanced_accuracy(site.head or shared, trial.test), seconds
+    return score_trial(trial, site, shared) | {"seconds": seconds}
+
+
+def run_private_trial(trial: Trial, projection: Projection, seed: int) -> dict[str, float]:
+    """Return the same figures and the log loss, for a secure sum with the noise of one release.
+
+    Exact trials have no log loss, because they lack the temperature that all sites choose together.
+    """
+    own = trial.own
+
+    def fit_noisy_head(total: Floats) -> LinearHead:
+        head = private.fit_shared_head(total, own.classes, projection.matrix.shape[1])
+        return standardise_head(private.unproject_head(head, projection, own.embeddings), own)
+
+    clipped = np.sum([sum_clipped(peer, projection) for peer in trial.peers], 0)
+    noise = Privacy(epsilon=EPSILON).plan_release()[0]
+    others = private.make_release(clipped, noise, np.random.default_rng(seed))
+    shared = fit_noisy_head(others + np.append(sum_clipped(own, projection), 0.0))
+    peer = fit_noisy_head(others)
+    local = make_local_data(own)
+    start = time.process_time()
+    site = fit_private_site_head(local, Penalty(), shared, peer)
+    seconds = time.process_time() - start
+    loss = measure_log_loss(site.head or shared, site.temperature or 1.0, trial.test)
+    return score_trial(trial, site, shared) | {"seconds": seconds, "loss": loss}
 
 
 def list_cases(data: Mapping[str, Any]) -> dict[str, Iterator[tuple[str, Trial]]]:
@@ -187,9 +248,16 @@ def list_cases(data: Mapping[str, Any]) -> dict[str, Iterator[tuple[str, Trial]]
 def main() -> None:
     options = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     options.add_argument("features", help="the file that site_heads writes")
-    for case, trials in list_cases(np.load(options.parse_args().features)).items():
+    data = np.load(options.parse_args().features)
+    for case, trials in list_cases(data).items():
         for setting, trial in trials:
-            print(json.dumps([f"{case}, {setting}", *run_trial(trial)]), flush=True)
+            print(json.dumps([f"{case}, {setting}", run_trial(trial)]), flush=True)
+    cases = list_cases(data)
+    for case, name in PRIVATE_CASES.items():
+        projection = Projection(data[f"{name}.public_mean"], data[f"{name}.public_axes"])
+        for seed, (setting, trial) in enumerate(cases[case]):
+            figures = run_private_trial(trial, projection, seed)
+            print(json.dumps([f"private, {case}, {setting}", figures]), flush=True)
 
 
 if __name__ == "__main__":

@@ -3,7 +3,8 @@
 python -m benchmarks.site_heads --base REVISION_OR_FOLDER [--features FILE.npz]
 
 The data are read from $P2PFTL_DATA. Gains are over training alone, in points of AUROC or R^2.
-Balanced accuracies are those of the heads themselves, in percent.
+Balanced accuracies are those of the heads themselves, in percent. The cases named "private" have
+epsilon 3 and a secure sum.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
 
@@ -26,11 +28,15 @@ import yaml
 from benchmarks.guard import ROOT, install_checkout
 
 SIZES = {"lidc_nodules": 64, "breast_us": 112, "covid_xray": 112}
-Results = dict[str, list[list[float]]]
+Results = dict[str, dict[str, list[float]]]
+"""The figures of the trials, by case and name."""
 
 
 def write_features(file: Path, folder: Path) -> None:
-    """Save each image's default ResNet-18 embedding with the columns of its table."""
+    """Save each image's default ResNet-18 embedding with the columns of its table.
+
+    Each data set also gets the projection that a private run fits to synthetic CT.
+    """
     from p2pftl.learning.torch_setup import prepare_torch
 
     prepare_torch()  # before anything imports torch
@@ -38,6 +44,7 @@ def write_features(file: Path, folder: Path) -> None:
     from p2pftl.scenario.plan import compile_plan
     from p2pftl.scenario.pretraining import pin_pretrained_model
     from studies.privacy.measurement import embed_nodules
+    from studies.public_images import project
     from studies.tables import read_manifest
 
     arrays: dict[str, Any] = {}
@@ -58,40 +65,49 @@ def write_features(file: Path, folder: Path) -> None:
         lines = [by_file[Path(sample.file).name] for sample in plan.catalogue.samples]
         columns: dict[str, Any] = {key: [line[key] for line in lines] for key in lines[0]}
         columns |= {"x": images.embeddings, "label": images.labels, "patient": images.patients}
+        projection = project(plan, None)
+        columns |= {"public_mean": projection.mean, "public_axes": projection.matrix}
         arrays |= {f"{name}.{key}": values for key, values in columns.items()}
     np.savez(file, **arrays)
 
 
 def run_trials(features: Path, packages: Path) -> Results:
-    """Return each trial's gain, balanced accuracy and CPU seconds, for the p2pftl in `packages`."""
+    """Return the figures of all trials, for the p2pftl in `packages`."""
     command = [sys.executable, "-P", str(ROOT / "benchmarks/site_head_trials.py"), str(features)]
     environment = os.environ | {"PYTHONPATH": str(packages), "OMP_NUM_THREADS": "1"}
-    results = defaultdict(list)
+    results: Results = defaultdict(lambda: defaultdict(list))
     for line in subprocess.check_output(command, env=environment).splitlines():
-        case, *figures = json.loads(line)
-        results[case].append(figures)
+        case, figures = json.loads(line)
+        for name, value in figures.items():
+            results[case][name].append(value)
     return results
 
 
-def print_tables(this: Results, base: Results) -> None:
-    """Print the gains of all cases, and then the balanced accuracies of the classifiers."""
+def print_gains(this: Results, base: Results) -> None:
+    """Print the gains and the CPU times of all cases."""
     print("| case | trials | gain | gain of the base | worst trial | of the base | CPU ratio |")
     print("|---|---:|---:|---:|---:|---:|---:|")
     for case in this:
-        gains, _, seconds = np.transpose(this[case])
-        base_gains, _, base_seconds = np.transpose(base[case])
-        points = gains.mean(), base_gains.mean(), gains.min(), base_gains.min()
+        gains = this[case]["gain"]
+        base_gains = base[case]["gain"]
+        points = fmean(gains), fmean(base_gains), min(gains), min(base_gains)
         cells = " | ".join(f"{value:+.1f}" for value in points)
-        print(f"| {case} | {len(gains)} | {cells} | {seconds.sum() / base_seconds.sum():.2f} |")
-    print("\n| case | balanced accuracy | of the base | worst difference | best difference |")
-    print("|---|---:|---:|---:|---:|")
-    for case in this:
-        _, accuracies, _ = np.transpose(this[case])
-        _, base_accuracies, _ = np.transpose(base[case])
-        differences = accuracies - base_accuracies
-        if np.isfinite(differences).all():
-            means = f"{accuracies.mean():.1f} | {base_accuracies.mean():.1f}"
-            print(f"| {case} | {means} | {differences.min():+.1f} | {differences.max():+.1f} |")
+        ratio = sum(this[case]["seconds"]) / sum(base[case]["seconds"])
+        print(f"| {case} | {len(gains)} | {cells} | {ratio:.2f} |")
+
+
+def print_accuracies(this: Results, base: Results) -> None:
+    """Print the balanced accuracies of the classifiers, and the log losses of the private ones."""
+    print("| case | balanced accuracy | of the base | shared head | log loss | of the base |")
+    print("|---|---:|---:|---:|---:|---:|")
+    for case, own in this.items():
+        if np.isfinite(own["accuracy"]).all():
+            accuracies = own["accuracy"], base[case]["accuracy"], own["shared_accuracy"]
+            cells = [f"{fmean(values):.1f}" for values in accuracies]
+            cells += [
+                f"{fmean(one['loss']):.2f}" if "loss" in one else "-" for one in (own, base[case])
+            ]
+            print(f"| {case} | {' | '.join(cells)} |")
 
 
 def main() -> None:
@@ -106,7 +122,9 @@ def main() -> None:
         sources = [str(ROOT), given.base]
         packages = [install_checkout(one, Path(mkdtemp(dir=name)))[1] for one in sources]
         this, base = pool.map(partial(run_trials, features), packages)
-    print_tables(this, base)
+    print_gains(this, base)
+    print()
+    print_accuracies(this, base)
 
 
 if __name__ == "__main__":
