@@ -11,8 +11,8 @@ fully. A shortfall within the standard error of a correlation, 1 / sqrt(m), is p
 For example, with m = 36 a peer that predicts 5/6 as well as the best still has the weight 1, and a
 peer that predicts half as well has 0.28.
 
-With more classes, the shortfall 1 - c_k / c* is averaged over the pairs of classes that both sites
-have. In regression, an offset or too large a scale also lowers the correlation.
+A shortfall counts as at most 2. With more classes, it is averaged over the pairs of classes that
+both sites have. In regression, an offset or too large a scale also lowers the correlation.
 
 The weights depend on the site's patients and must not leave the site. This module imports no torch.
 """
@@ -29,6 +29,7 @@ from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.lda.site_rows import SiteRows
 
 MIN_BEST_CORRELATION = 0.3  # if no head predicts well, the least bad one is no standard
+MAX_SHORTFALL = 2.0  # that of a reversed head; one pair of patients must not outweigh all others
 HALF_EVIDENCE_PATIENTS = 4
 MIN_PATIENTS = 3  # the correlation of two points is always 1 or -1
 
@@ -70,7 +71,8 @@ def compute_peer_weights(rows: SiteRows, own_scores: Floats, peers: Sequence[Pee
     evidence = np.minimum(sizes, sizes[:, :1])
     correlations = np.where(evidence > 0, correlations, 0.0)
     best = correlations.max(1, keepdims=True).clip(MIN_BEST_CORRELATION)
-    shortfall = _divide_or_zero((evidence * (1 - correlations / best)).sum(0), evidence.sum(0))
+    shortfalls = np.minimum(1 - correlations / best, MAX_SHORTFALL)
+    shortfall = _divide_or_zero((evidence * shortfalls).sum(0), evidence.sum(0))
     # A patient occurs in one pair for each other class that both sites have.
     pairs_per_patient = (((patients > 0) & (patients[0] > 0)).sum(1) - 1).clip(1)
     size = evidence.sum(0) / pairs_per_patient

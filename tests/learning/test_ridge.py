@@ -119,6 +119,17 @@ def test_peer_weights_for_binary_classification_follow_documented_formula() -> N
     assert compute_peer_weights(rows, rows.targets, peers) == pytest.approx([0.28, 7 / 15, 1, 1])
 
 
+def test_one_reversed_pair_of_patients_does_not_cost_a_peer_its_weight() -> None:
+    rows = replace(draw_rows(3, count=4), labels=np.array([0, 0, 1, 2]), patients=np.arange(4))
+    scores = np.array([[1, 0, 0], [1, 0, 0], [0, 1, 2], [0, 2, 1]], float)
+    peer = PeerScores(scores, np.full(3, 50.0))
+    # The pairs have the evidence 8/3, 8/3 and 2, and the shortfalls 0, 0 and 2.
+    size = 11 / 3
+    shortfall = (6 / 11 - size**-0.5) / (1 - size**-0.5)
+    expected = 1 - 2 * size / (size + 4) * shortfall
+    assert compute_peer_weights(rows, np.zeros((4, 3)), [peer]) == pytest.approx([expected])
+
+
 @ALL_TASKS
 def test_peer_with_flipped_labels_gets_zero_weight_in_personalised_classifier(classes: int) -> None:
     own, alike, other = (draw_rows(classes, seed) for seed in range(3))
