@@ -30,8 +30,8 @@ A round, in the order in which the data flow. Its records cross the whole graph,
     3. replication.py    signed records spread from neighbour to neighbour (`record_store.py`)
     4. checks.py         impossible records are refused, and the others add up to the total
     5. calibration.py    held-out losses spread in the same way, and give the softmax temperature
-    6. heads.py          total -> shared head; `peer_weights.py`, `own_parts.py` and `guard.py` ->
-                         site head
+    6. heads.py          total -> shared head; `peer_weights.py`, `site_difference.py`,
+                         `own_parts.py` and `guard.py` -> site head
     7. install_heads.py  the head becomes the last layer of the twin's model
 
 `policy.py` has the scenario's keys. `learner.py` runs steps 1 and 2 in place of local training, and

@@ -25,6 +25,7 @@ from p2pftl.gossip_lda.peer_weights import (
     has_enough_data_to_weight_peers,
 )
 from p2pftl.gossip_lda.record import FactorRecord, Record, add_records
+from p2pftl.gossip_lda.site_difference import measure_difference
 from p2pftl.learning.lda.class_statistics import (
     INVERSE_TEMPERATURES,
     choose_temperature,
@@ -211,12 +212,15 @@ def add_own_part(
     # An own part is tested on held-out patients, and needs the default penalty.
     is_apart = not any(peer.includes_site for peer in used.values())
     can_test = is_apart and has_enough_data_to_weight_peers(rows)
-    if not (share and can_test and plain.penalty.shrink is None):
+    if not (share and can_test and plain.penalty.shrink is None and (pooled := plain.solve())):
         return plain
     terms = [
         WeightedPeer(peer.record, weights[name] * peer.cap, peer.cap / peer.sites)
         for name, peer in used.items()
     ]
+    share *= measure_difference(rows.select_rows(is_fitted), terms, pooled.variances)
+    if not share:
+        return plain
     ridge = fit_own_part(plain, local.record, terms, share)
     if ridge and rows.values is None:
         return move_thresholds(ridge, rows, is_fitted, share)

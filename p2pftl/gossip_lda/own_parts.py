@@ -9,9 +9,11 @@ R_k and T_k are the embeddings and targets of site k, centred on its own means. 
 own parts is at most 1/2. With s = 0, all o_k vanish and the head is the ridge of the weighted sum.
 A site with n images, whose largest peer has m, chooses
 
-    s = b (1 - (2 n / m)^2) / 2, or 0 if m < 2 n        t_k = s for itself, and s b_k for its peers
+    s = g b (1 - (2 n / m)^2) / 2, or 0 if m < 2 n      t_k = s for itself, and s b_k for its peers
 
-Peers of the site's own size cannot outvote it, and own parts would only cost accuracy among them.
+Peers of the site's own size cannot outvote it. Own parts cost AUROC there, even if sites differ.
+The *difference* g is 0 for a site that is like its peers, and 1 for one that clearly differs (see
+`site_difference`). Among alike sites, an own part would only add the noise of a few patients.
 The *balance* b is 1 if a site's classes are equally frequent, and 0 if it lacks one. Such a site
 could explain its labels by its own part alone, and would then neither learn nor teach.
 
@@ -110,7 +112,7 @@ class SiteRidge:
 
 
 def choose_share(own: Record, largest_peer: float) -> float:
-    """Return the share s of the own parts, given the number of images of the largest peer."""
+    """Return the share s of a site that clearly differs, given its largest peer's image count."""
     ratio = min(1.0, LARGE_PEER * own.count_images() / max(largest_peer, 1.0))
     return MAX_SHARE * _measure_balance(own) * (1 - ratio**2)
 
@@ -143,16 +145,15 @@ def fit_own_part(
         return None
     # The head is the site's ridge regression, shrunk towards the common part instead of 0.
     own_penalty = pooled.penalty / share
-    rows, targets = np.hsplit(_centre_rows(own.factor), [len(own_penalty)])
+    rows, targets = np.hsplit(centre_rows(own.factor), [len(own_penalty)])
     solver = FactoredScatter(rows).make_solver(own_penalty)
     coefficients = solver.solve(rows.T @ targets + own_penalty[:, None] * common.coefficients)
     # Its score at the site's mean lies between that of the common part and the site's mean target.
     images = own.count_images()
-    mean, own_target = np.split(_compute_mean(own.factor), [len(own_penalty)])
-    if own.classes != REGRESSION:
-        own_target = own.counts.astype(np.float64) / images
+    mean, own_target = compute_means(own.factor)
     kept = _damp_distance(mean - pooled.mean, images, 1 / own_penalty)
-    target_mean = kept * common.compute_scores(mean) + (1 - kept) * own_target
+    common_target = common.compute_scores(mean)
+    target_mean = kept * common_target + (1 - kept) * own_target
     # Damping hides how well the classes separate, so the plain sum converts scores to logits.
     solution = replace(
         pooled,
@@ -169,26 +170,32 @@ def move_thresholds(
 ) -> SiteRidge:
     """Move a classifier's thresholds to midway between the class means of its held-out scores.
 
-    A small `share` moves them only part of the way. `rows` must have fitted rows of every class.
+    A small `share` moves them only part of the way.
     """
     solution = ridge.solution
     logits = solution.convert_to_outputs(compute_held_out_scores(ridge, rows, is_fitted))
-    members = rows.targets * rows.get_fitting_sample_weights(is_fitted)[:, None]
-    shift = share / MAX_SHARE * _place_thresholds(members.T @ logits / members.sum(0)[:, None])
+    shift = share / MAX_SHARE * place_thresholds(logits, rows, is_fitted)
     return replace(ridge, solution=replace(solution, output_bias=solution.output_bias + shift))
 
 
-def _place_thresholds(class_logits: Floats) -> Floats:
+def place_thresholds(logits: Floats, rows: SiteRows, is_fitted: RowMask) -> Floats:
     """Return the bias [classes] that puts each boundary midway between two class means.
 
-    With more than two classes, this is the least-squares compromise between the pairs.
+    With more than two classes, this is the least-squares compromise between the pairs. A class
+    without fitted rows gets 0.
 
     Args:
-        class_logits: row c has the mean logits of class c, [classes, classes]
+        logits: those of the `rows`, [N, classes]
     """
+    members = rows.targets * rows.get_fitting_sample_weights(is_fitted)[:, None]
+    is_present = members.any(0)
+    members = members[:, is_present]
+    class_logits = members.T @ logits[:, is_present] / members.sum(0)[:, None]
     # Entry [a, b] is the logit of class a, midway between the means of the classes a and b.
     midway = (np.diag(class_logits)[:, None] + class_logits.T) / 2
-    return np.asarray((midway.T - midway).mean(1))
+    bias = np.zeros(rows.classes)
+    bias[is_present] = (midway.T - midway).mean(1)
+    return bias
 
 
 def _measure_balance(record: Record) -> float:
@@ -201,7 +208,16 @@ def _compute_mean(factor: Factor) -> Floats:
     return np.asarray(factor.sums.sum(0) / factor.counts.sum(dtype=np.float64))
 
 
-def _centre_rows(factor: Factor) -> Floats:
+def compute_means(factor: Factor) -> tuple[Floats, Floats]:
+    """Return a record's mean embedding [width] and mean target [outputs]."""
+    mean = _compute_mean(factor)
+    counts = factor.counts.astype(np.float64)
+    if len(counts) == REGRESSION:
+        return mean[:-1], mean[-1:]
+    return mean, counts / counts.sum()
+
+
+def centre_rows(factor: Factor) -> Floats:
     """Return R and T side by side, such that R^T R and R^T T are the site's centred sums."""
     rows = factor.unpack_rows(_compute_mean(factor))
     counts = factor.counts.astype(np.float64)
@@ -223,7 +239,7 @@ def _add_damped(
     sites: Sequence[WeightedPeer], variances: Sequence[float], pooled: RidgeSolution
 ) -> Vector:
     """Return the class statistics of the weighted sum of the damped records, given each t_k."""
-    factors = [_factorise(site.record) for site in sites]
+    factors = [factorise(site.record) for site in sites]
     centre = np.append(pooled.mean, pooled.target_mean)[: factors[0].width]
     counts = np.zeros(len(factors[0].counts))
     sums = np.zeros(factors[0].means.shape)  # of the differences from the centre
@@ -240,7 +256,8 @@ def _add_damped(
     return pack_statistics((sums + np.outer(counts, centre), products, counts))
 
 
-def _factorise(record: Record) -> Factor:
+def factorise(record: Record) -> Factor:
+    """Return the factor of a record with one block, computing it if the record is dense."""
     if isinstance(record, FactorRecord):
         return record.factor
     return compute_factor(record.unpack_moments(), len(record.values))
@@ -257,7 +274,7 @@ def _damp(factor: Factor, prior: Floats, centre: Floats) -> tuple[Floats, Floats
 
     width = len(prior)
     counts = factor.counts.astype(np.float64)
-    table = _centre_rows(factor)
+    table = centre_rows(factor)
     scaled = table[:, :width] * np.sqrt(prior)
     lower = cholesky(np.eye(len(table)) + scaled @ scaled.T, lower=True, check_finite=False)
     table = solve_triangular(lower, table, lower=True, check_finite=False)

@@ -47,6 +47,7 @@ HEADS = ("alone", "unguarded", "guarded")
 REVERSE = forgeries.move_positive_mean
 VALIDATION_PARTS = 8  # one of them is for validation
 HONEST_IMAGES = 930  # about the sum of four honest sites, and so the most that the cap allows
+ALIKE_IMAGES = 3000  # about the most with which a copy of the honest records counts as alike
 
 
 def measure(scenarios: Path, repeats: int) -> Results:
@@ -91,6 +92,7 @@ def measure(scenarios: Path, repeats: int) -> Results:
             ),
             "two forgers": compare(nodules, five, [REVERSE, forgeries.claim_many_images]),
             "two forgers who know the guard": attack_guard([most], (0.5, 1), forgers=2),
+            "two forgers who know the own part": attack_guard([ALIKE_IMAGES], (1, 2), forgers=2),
             "slices, one forger": compare(slices, _deal(slices, 5), [forgeries.claim_many_images]),
         },
         "honest": {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
 import numpy as np
@@ -11,6 +12,7 @@ from p2pftl.core.intervals import compute_auroc
 from p2pftl.gossip_lda.heads import LocalData, PeerStatistics, SiteHead, add_own_part, fit_site_head
 from p2pftl.gossip_lda.own_parts import SiteRidge, WeightedPeer, fit_own_part
 from p2pftl.gossip_lda.record import DenseRecord, FactorRecord, Record, add_records
+from p2pftl.gossip_lda.site_difference import measure_difference
 from p2pftl.learning.lda.class_statistics import REGRESSION
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.lda.ridge import LinearHead, Penalty
@@ -34,6 +36,11 @@ def draw_rows(seed: int, count: int, classes: int = 2, sign: Floats = 3 * AXES[0
 def centre(rows: SiteRows) -> SiteRows:
     values = None if rows.values is None else rows.values - rows.values.mean()
     return replace(rows, embeddings=rows.embeddings - rows.embeddings.mean(0), values=values)
+
+
+def move(rows: SiteRows, offset: Floats = 10 * AXES[2]) -> SiteRows:
+    """Return the rows as another scanner would give them."""
+    return replace(rows, embeddings=rows.embeddings + offset)
 
 
 def make_record(rows: SiteRows) -> FactorRecord:
@@ -122,13 +129,94 @@ def test_small_site_is_not_outvoted_by_unlike_peers_and_gains_from_alike_ones() 
     assert site > max(0.1, shared - 0.01)
 
 
+def measure_accuracy(head: LinearHead, test: SiteRows) -> float:
+    return float(np.mean(test.apply_head(head).argmax(1) == test.labels))
+
+
+def test_small_site_among_identical_sites_is_as_accurate_as_the_shared_head() -> None:
+    def measure_loss(seed: int) -> float:
+        generator = np.random.default_rng(seed)
+        means = 0.26 * generator.normal(size=(10, WIDTH))
+
+        def draw(count: int) -> SiteRows:
+            labels = np.arange(count) % 10
+            embeddings = means[labels] + generator.normal(size=(count, WIDTH))
+            return SiteRows(embeddings, labels, np.arange(count), None, 10)
+
+        site, shared = join(draw(20), *(make_record(draw(350)) for _ in range(3)))
+        test = draw(2000)
+        return measure_accuracy(shared, test) - measure_accuracy(site.head, test)
+
+    assert np.mean([*map(measure_loss, range(3))]) < 0.01
+
+
+def measure_mean_difference(draw_site: Callable[[int], SiteRows], *peers: SiteRows) -> float:
+    terms = [WeightedPeer(make_record(peer), 1.0) for peer in peers]
+    sites = map(draw_site, range(10, 30))
+    return float(np.mean([measure_difference(site, terms, np.ones(WIDTH)) for site in sites]))
+
+
+@ALL_TASKS
+@pytest.mark.parametrize("images_per_patient", [1, 5])
+def test_site_from_the_distribution_of_its_peer_hardly_differs(
+    classes: int, images_per_patient: int
+) -> None:
+    def draw(seed: int, patients: int = 12) -> SiteRows:
+        rows = draw_rows(seed, patients, classes)
+        repeated = np.arange(patients).repeat(images_per_patient)
+        values = None if rows.values is None else rows.values[repeated]
+        embeddings = rows.embeddings[repeated]
+        return SiteRows(embeddings, rows.labels[repeated], repeated, None, classes, values)
+
+    assert measure_mean_difference(draw, draw(0, 100), draw(1, 100)) < 0.15
+
+
+def test_site_with_other_class_shares_hardly_differs() -> None:
+    def draw(seed: int) -> SiteRows:
+        rows = draw_rows(seed, 60, sign=6 * AXES[0])
+        return rows.select_rows((rows.labels == 1) | (rows.patients < 6))
+
+    assert measure_mean_difference(draw, draw_rows(0, 200, sign=6 * AXES[0])) < 0.15
+
+
+@ALL_TASKS
+@pytest.mark.parametrize(
+    ("offset", "sign"),
+    [(8 * AXES[2], 3 * AXES[0]), (2 * AXES[0], 3 * AXES[0]), (0 * AXES[0], 3 * AXES[1])],
+    ids=["other scanner", "moved threshold", "other disease"],
+)
+def test_site_that_is_unlike_its_peer_clearly_differs(
+    classes: int, offset: Floats, sign: Floats
+) -> None:
+    def draw(seed: int) -> SiteRows:
+        return move(draw_rows(seed, 12, classes, sign), offset)
+
+    assert measure_mean_difference(draw, draw_rows(0, 200, classes)) > 0.85
+
+
+def test_differences_of_two_peers_do_not_cancel() -> None:
+    peers = [move(draw_rows(k, 200), side * 8 * AXES[2]) for k, side in enumerate((-1, 1))]
+    assert measure_mean_difference(lambda seed: draw_rows(seed, 12), *peers) == 1
+
+
+@pytest.mark.parametrize(
+    ("sizes", "expected"),
+    [((200, 200, 4000, 4000), 1), ((4000,), 1), ((4000, 4000, 4000), 0), ((20, 20, 240), 0)],
+    ids=["two of five sites", "only peer", "most sites", "few images for the width"],
+)
+def test_alike_peer_counts_as_different_only_if_it_outweighs_most_sites_and_the_penalty(
+    sizes: tuple[int, ...], expected: float
+) -> None:
+    peers = [WeightedPeer(make_record(draw_rows(k, size)), 1.0) for k, size in enumerate(sizes, 1)]
+    difference = measure_difference(draw_rows(0, 12), peers, np.ones(WIDTH))
+    assert difference == pytest.approx(expected, abs=0.1)
+
+
 def test_threshold_follows_the_scanner_of_a_small_site() -> None:
     own, test = (draw_rows(seed, count) for seed, count in ((0, 20), (1, 400)))
-    own, test = (replace(one, embeddings=one.embeddings + 3 * AXES[0]) for one in (own, test))
+    own, test = (move(one, 3 * AXES[0]) for one in (own, test))
     site, shared = join(own, make_record(draw_rows(2, 400)))
-    accuracies = [
-        np.mean(test.apply_head(one).argmax(1) == test.labels) for one in (site.head, shared)
-    ]
+    accuracies = [measure_accuracy(one, test) for one in (site.head, shared)]
     assert accuracies[0] > 0.85 > 0.7 > accuracies[1]
     assert site.temperature is not None
 
@@ -136,10 +224,11 @@ def test_threshold_follows_the_scanner_of_a_small_site() -> None:
 @pytest.mark.parametrize(
     ("own", "peers"),
     [
-        (draw_rows(0, 30), [draw_rows(1, 50)]),
-        (draw_rows(0, 30, 3).select_rows(np.arange(30) % 3 < 2), [draw_rows(1, 300, 3)]),
+        (draw_rows(0, 30), [draw_rows(1, 250)]),
+        (move(draw_rows(0, 30)), [draw_rows(1, 50)]),
+        (move(draw_rows(0, 30, 3)).select_rows(np.arange(30) % 3 < 2), [draw_rows(1, 300, 3)]),
     ],
-    ids=["peer of similar size", "site lacks a class"],
+    ids=["alike peer", "peer of similar size", "site lacks a class"],
 )
 def test_head_without_own_part_is_the_ridge_of_the_sum(
     own: SiteRows, peers: list[SiteRows]
@@ -161,7 +250,7 @@ def test_small_site_learns_from_peers_that_have_one_class_each() -> None:
 
 
 def test_secure_sum_counts_as_a_large_peer_only_if_its_sites_are_large() -> None:
-    local = make_local_data(draw_rows(0, 20))
+    local = make_local_data(move(draw_rows(0, 20)))
     factor = make_record(draw_rows(1, 200))
     others = DenseRecord(factor.values, 2)
     plain = add_records([local.record, others], [1.0, 1.0]).make_ridge(Penalty())
@@ -175,7 +264,7 @@ def test_secure_sum_counts_as_a_large_peer_only_if_its_sites_are_large() -> None
 
 
 def test_capped_peer_counts_like_a_peer_with_as_few_images() -> None:
-    local = make_local_data(draw_rows(0, 12))
+    local = make_local_data(move(draw_rows(0, 12)))
     rows = draw_rows(1, 60)
     small = PeerStatistics(make_record(rows))
     capped = PeerStatistics(make_record(replace(rows, weights=np.full(60, 50.0))), cap=1 / 50)
@@ -186,12 +275,13 @@ def test_capped_peer_counts_like_a_peer_with_as_few_images() -> None:
 
 
 def test_forger_that_is_left_out_has_no_effect_on_a_small_site() -> None:
+    own = move(draw_rows(0, 40))
     honest = make_record(draw_rows(1, 200))
     rows = draw_rows(2, 400, sign=-3 * AXES[0])
     forged = make_record(replace(rows, embeddings=1e3 * rows.embeddings))
-    attacked, _ = join(draw_rows(0, 40), honest, forged)
-    plain = add_records([make_record(draw_rows(0, 40)), honest], [1.0, attacked.weights["0"]])
-    local = make_local_data(draw_rows(0, 40))
+    attacked, _ = join(own, honest, forged)
+    plain = add_records([make_record(own), honest], [1.0, attacked.weights["0"]])
+    local = make_local_data(own)
     peers = {"0": PeerStatistics(honest)}
     expected = add_own_part(plain.make_ridge(Penalty()), local, peers, {"0": attacked.weights["0"]})
     assert attacked.weights["1"] == 0
