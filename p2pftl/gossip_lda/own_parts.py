@@ -21,7 +21,7 @@ Solving for o_k *damps* record k: with L L^T = I + t_k R_k D^-1 R_k^T, the rows 
 L^-1 T_k. However many images a site has, its damped scatter stays below D / t_k. Damped records are
 class statistics again, so they add up, and u is the ridge regression on their sum. The distance
 between a site's mean and the federation's is damped as one more row, which gives the site its own
-intercept. That row is all that a site with one class can teach.
+intercept in a regression. That row is all that a site with one class can teach.
 
 Reference: Evgeniou and Pontil 2004, "Regularized multi-task learning",
 https://doi.org/10.1145/1014052.1014067. This module imports no torch.
@@ -154,13 +154,16 @@ def fit_own_part(
     kept = _damp_distance(mean - pooled.mean, images, 1 / own_penalty)
     common_target = common.compute_scores(mean)
     target_mean = kept * common_target + (1 - kept) * own_target
+    # A classifier's mean target is the site's class shares. Its logits have equal priors, so they
+    # take their level from the common part alone.
+    at_mean = target_mean if own.classes == REGRESSION else common_target
     # Damping hides how well the classes separate, so the plain sum converts scores to logits.
     solution = replace(
         pooled,
         coefficients=coefficients,
         mean=mean,
         target_mean=target_mean,
-        output_bias=pooled.convert_to_outputs(target_mean),
+        output_bias=pooled.convert_to_outputs(at_mean),
     )
     return SiteRidge(solution, ridge, solver, own_penalty, images, kept)
 

@@ -212,6 +212,21 @@ def test_alike_peer_counts_as_different_only_if_it_outweighs_most_sites_and_the_
     assert difference == pytest.approx(expected, abs=0.1)
 
 
+def test_class_shares_of_a_site_shift_its_head_no_more_than_the_shared_head() -> None:
+    peer = make_record(draw_rows(1, 400))
+    test = move(draw_rows(99, 400), 4 * AXES[2])
+
+    def measure_midpoints(seed: int, frequent: int) -> Floats:
+        rows = move(draw_rows(seed, 60), 4 * AXES[2])
+        site, shared = join(rows.select_rows((rows.labels == frequent) | (rows.patients < 6)), peer)
+        margins = np.hstack([np.diff(test.apply_head(head)) for head in (site.head, shared)])
+        return margins.mean(0) / margins.std(0)
+
+    shifts = [measure_midpoints(seed, 1) - measure_midpoints(seed, 0) for seed in range(10, 18)]
+    site, shared = np.mean(shifts, 0)
+    assert abs(site) < shared + 0.05
+
+
 def test_threshold_follows_the_scanner_of_a_small_site() -> None:
     own, test = (draw_rows(seed, count) for seed, count in ((0, 20), (1, 400)))
     own, test = (move(one, 3 * AXES[0]) for one in (own, test))

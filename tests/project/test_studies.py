@@ -309,8 +309,8 @@ def test_kernel_experiment_results_support_documented_conclusions() -> None:
     def read(setting: str, method: str, metric: str = "auroc") -> float:
         return read_results("kernels")[setting][method][metric]["mean"][0]
 
-    assert read("confounded", "gossip-1") >= max(0.895, read("confounded", "gossip-0") + 0.035)
-    assert read("confounded", "shared-1") >= read("confounded", "gossip-1") + 0.02
+    assert read("confounded", "gossip-1") >= max(0.91, read("confounded", "gossip-0") + 0.035)
+    assert read("confounded", "gossip-1") >= read("confounded", "shared-1") - 0.01
     assert read("plain", "gossip-1") >= read("plain", "gossip-0") - 0.005
     assert all(read("slices", name, "balanced_accuracy") >= 0.75 for name in ("gossip-1", "blur-0"))
 
