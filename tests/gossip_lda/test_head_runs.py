@@ -52,7 +52,8 @@ def test_site_with_flipped_labels_ignores_its_peers_and_saves_its_own_head(
     data = describe_scenario(table)["data"] | {"split": {"use": "table", "path": str(partition)}}
     summary = run_sites(table, data=data, **MODES[mode])
     benefit = summary["evaluation"]["benefit"]
-    assert set(summary["peer_weights"]["west"]["weights"].values()) == {0}
+    limit = 0.01 if "privacy" in MODES[mode] else 0  # a posterior mean is never exactly 0
+    assert max(summary["peer_weights"]["west"]["weights"].values()) <= limit
     west = benefit["sites"]["west"]
     assert west["shared"][0] < 0.2 < 0.9 < west["own"][0] == west["used"][0]
     assert west["difference"][0] == 0
@@ -89,7 +90,8 @@ def test_multilabel_and_regression_learn_despite_missing_targets_and_flipped_sit
     settings = add_targets(table, task) | MODES[mode]
     summary = run_sites(table, **settings, knowledge={"min_patients": 5})
     assert summary["status"] == "done"
-    assert set(summary["peer_weights"]["west"]["weights"].values()) == {0}
+    limit = 0.01 if "privacy" in MODES[mode] else 0  # a posterior mean is never exactly 0
+    assert max(summary["peer_weights"]["west"]["weights"].values()) <= limit
     model = p2pftl.load_model(tmp_path / "run/models/east.safetensors")
     normal, ill = (model.predict(tmp_path / f"north-{k}.png") for k in (0, 1))
     score = summary["evaluation"]["benefit"]["sites"]["west"]["used"][0]

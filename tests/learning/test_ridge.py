@@ -17,7 +17,6 @@ from p2pftl.gossip_lda.checks import (
 )
 from p2pftl.gossip_lda.heads import LocalData, PeerStatistics, SiteHead, fit_heads, fit_site_head
 from p2pftl.gossip_lda.peer_weights import PeerScores, compute_peer_weights
-from p2pftl.gossip_lda.private.heads import fit_private_site_head
 from p2pftl.gossip_lda.record import DenseRecord, FactorRecord, RecordFormat
 from p2pftl.learning.lda.class_statistics import REGRESSION
 from p2pftl.learning.lda.ridge import Penalty, Ridge
@@ -176,17 +175,6 @@ def test_weight_of_aggregate_containing_sites_own_data_is_chosen_on_validation_s
     np.testing.assert_allclose(
         result.head[0], Ridge(sum_rows(own), 2, Penalty()).fit_head()[0], atol=1e-5
     )
-
-
-def test_personalised_classifier_is_invariant_to_scale_and_bias_of_shared_dp_head() -> None:
-    local = make_local_data(draw_rows(2))
-    plain = Ridge(sum_rows(draw_rows(2, 1)), 2, Penalty()).fit_head()
-    distorted = 1e3 * plain[0], np.array([1e4, -1e4])
-    first, second = (
-        fit_private_site_head(local, Penalty(), one, one) for one in (plain, distorted)
-    )
-    assert min(first.weights.values()) > 0.8
-    np.testing.assert_allclose(np.append(*first.head), np.append(*second.head), atol=1e-6)
 
 
 def test_labels_that_are_constant_or_never_known_get_constant_logits() -> None:

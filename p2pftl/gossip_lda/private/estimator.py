@@ -31,8 +31,8 @@ from p2pftl.twin.transport.value_checks import MAX_VALUE
 class PrivateEstimator(Estimator):
     """Releases a site's class statistics with differential privacy, and fits heads to noisy sums.
 
-    The site head adds the weighted shared head to the local head. No noise protects the local head,
-    so the model stays at its site.
+    The site head is fitted to the site's patients, with the shared head as its prior. No noise
+    protects these patients, so the model stays at its site.
 
     Attributes:
         planned_projection: None in a preview, which releases nothing
