@@ -46,8 +46,8 @@ def make_catalogue(sites: Sequence[Sequence[int]], seed: int = 0) -> Catalogue:
 def add_near_copies(catalogue: Catalogue, sites: Sequence[str], part: str, seed: int) -> Catalogue:
     """Add a noisy copy of an image of every fourth patient, and run the search for near copies.
 
-    A copy has a new patient id and the given part. Its `file` still names the true patient. It
-    lies at one of `sites`, or at the site of its original if `sites` is empty.
+    No patient counts as stated. A copy has a new key and the given part. Its `file` still
+    names the true patient. It lies at one of `sites`, or without any at the site of its original.
     """
     generator = np.random.default_rng(seed)
     samples = [*catalogue.samples]
@@ -58,7 +58,8 @@ def add_near_copies(catalogue: Catalogue, sites: Sequence[str], part: str, seed:
         samples.append(replace(samples[row], index=9, patient=f"copy{row}", site=site, split=part))
         images.append(0.8 * images[row] + generator.normal(0, 0.02, (24, 24)))
     signatures = [*map(compute_signature, images)]
-    grouped = group_near_copies(replace(catalogue, samples=tuple(samples)), signatures, Images())
+    unstated = replace(catalogue, samples=tuple(samples), group="image")
+    grouped = group_near_copies(unstated, signatures, Images())
     return merge_near_copies(grouped)
 
 
