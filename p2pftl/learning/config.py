@@ -482,6 +482,17 @@ class TrainingConfig(Component):
         return dict.fromkeys(_LOOP_SETTINGS, _NEEDS_LOOP) if self.function else {}
 
     @property
+    def has_standard_optimizer(self) -> bool:
+        """Whether the optimizer is SGD, Adam or AdamW without any `optimizer_args`."""
+        return self.optimizer in ("sgd", "adam", "adamw") and not self.optimizer_args
+
+    @property
+    def lazy_imports(self) -> tuple[str, ...]:
+        """The modules that training imports on first use."""
+        uses_optimizer_class = self.function or not self.has_standard_optimizer
+        return ("p2pftl.learning.preload_compiler",) if uses_optimizer_class else ()
+
+    @property
     def shuffles(self) -> bool:
         """Whether each epoch has a new order. Only the user's own loader can turn that off."""
         return self.loader is None or self.loader.shuffle

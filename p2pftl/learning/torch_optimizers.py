@@ -160,7 +160,7 @@ def create_optimizer(
     state: Mapping[str, Vector],
 ) -> FunctionalOptimizer | TorchOptimizer:
     """Create the optimizer that `training_config` names, continuing from `state`."""
-    cls = FunctionalOptimizer if _is_standard(training_config) else TorchOptimizer
+    cls = FunctionalOptimizer if training_config.has_standard_optimizer else TorchOptimizer
     return cls(training_config, parameters, state)
 
 
@@ -171,7 +171,7 @@ def check_optimizer(training_config: TrainingConfig) -> None:
         ScenarioError: E126 if there is no such class, or it cannot be used; E118 if it does not
             take the arguments
     """
-    if _is_standard(training_config):
+    if training_config.has_standard_optimizer:
         return  # a trial would import torch's compiler, which takes seconds
     name = training_config.optimizer
     where = f"training.optimizer = {training_config.optimizer}"
@@ -195,13 +195,6 @@ def check_optimizer(training_config: TrainingConfig) -> None:
             where=where,
             fix=f"see the documentation of torch.optim.{CLASSES[name].__name__}",
         ) from None
-
-
-def _is_standard(training_config: TrainingConfig) -> bool:
-    """Return whether the optimizer is SGD, Adam or AdamW without any `optimizer_args`."""
-    return (
-        training_config.optimizer in ("sgd", "adam", "adamw") and not training_config.optimizer_args
-    )
 
 
 def _check_arguments(cls: type, arguments: Mapping[str, object], where: str) -> None:

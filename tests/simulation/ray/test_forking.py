@@ -19,6 +19,7 @@ from p2pftl.scenario.actor_modules import list_actor_modules
 from p2pftl.scenario.load import load_scenario
 from p2pftl.simulation.processes import is_process_alive
 from p2pftl.simulation.ray.forking.control import ForkServer, take_fork_server
+from tests.support.textbook import write_textbook_scenario
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="actors are forked only on Linux")
@@ -172,3 +173,25 @@ def test_preloaded_modules_exist_and_include_no_code_of_the_user() -> None:
         scenario = load_scenario(SCENARIOS / f"{name}.yaml")
         for module in list_actor_modules(scenario):
             assert not Path(find_spec(module).origin).is_relative_to(SCENARIOS)
+
+
+@pytest.mark.parametrize(
+    ("training", "is_shared"),
+    [
+        ({"function": "loop:train"}, True),
+        pytest.param({"optimizer": "rmsprop"}, True, marks=pytest.mark.slow),
+        pytest.param({"optimizer": "adam"}, False, marks=pytest.mark.slow),
+    ],
+)
+def test_forks_share_the_imports_of_an_optimizer_class_only_if_training_uses_one(
+    server: ForkServer, tmp_path: Path, training: dict[str, str], is_shared: bool
+) -> None:
+    (tmp_path / "loop.py").write_text("def train(network, loader, round): pass")
+    scenario = load_scenario(write_textbook_scenario(tmp_path, training=training))
+    server.preload(["torch", *list_actor_modules(scenario)])
+    with start_client(server) as client:
+        assert client.is_forked
+        before = int(client.evaluate("len(sys.modules)"))
+        client.evaluate("type((t := sys.modules['torch']).optim.SGD([t.zeros(1)]))")
+        imported = int(client.evaluate("len(sys.modules)")) - before
+    assert (imported < 20) == is_shared
