@@ -89,6 +89,7 @@ def compare(
     settings |= {"model": model, "data": data, "validation": validation, "test": test}
     settings |= {"public": public, "train": train, "evaluate": evaluate, "monitor": monitor}
     with (
+        nullcontext() if quiet else show_progress(),  # the next step reads all datasets
         resolve_scenario_arguments(source, settings, executor) as (file, overrides),
         restore_torch_settings(),
         grant_trust(trust),
@@ -106,8 +107,7 @@ def compare(
             command="p2pftl.compare(...) in Python",
             in_process=bool(list_given_objects()),
         )
-        with nullcontext() if quiet else show_progress():
-            outcome = run_comparison(options, partial(ComparisonProgress, quiet=quiet))
+        outcome = run_comparison(options, partial(ComparisonProgress, quiet=quiet))
     notices.info("\n".join(outcome.lines))
     if outcome.interrupted:
         raise KeyboardInterrupt

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.progress import track_items
 from p2pftl.experiments.api.images import ShapedArray
 
 if TYPE_CHECKING:
@@ -47,7 +48,9 @@ class Datasets:
         from p2pftl.data.datasets.site_dataset import open_datasets
 
         self.by_site = {one.site: one for one in open_datasets(value, argument)}
-        self.fingerprint = hash_content([one.checksum for one in self.by_site.values()]).hex()
+        # Each of many small datasets is read too fast to be shown by itself.
+        sites = track_items(f"checking the sites of {argument}", self.by_site.values())
+        self.fingerprint = hash_content([one.checksum for one in sites]).hex()
 
     def __call__(self) -> Mapping[str, SiteDataset] | SiteDataset:
         return self.by_site.get("", self.by_site)

@@ -119,12 +119,13 @@ def run(
     settings |= {"public": public, "train": train, "evaluate": evaluate, "monitor": monitor}
     with (
         grant_trust(trust),
+        nullcontext() if quiet else show_progress(),  # the next step reads all datasets
         resolve_scenario_arguments(source, settings, executor, resume=resume) as provided,
     ):
         checked = load_scenario(*provided, variant=variant, method=method)
         objects = list_given_objects()
         folder = folder or choose_run_path(checked.name)
-        with restore_torch_settings(), nullcontext() if quiet else show_progress():
+        with restore_torch_settings():
             outcome = run_scenario(
                 checked,
                 out=folder,

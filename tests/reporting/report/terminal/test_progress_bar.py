@@ -1,14 +1,19 @@
 """Long work shows its progress on standard error, and never disturbs other output."""
 
 import io
+import re
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
+import numpy as np
 import pytest
 import typer
 from typer.testing import CliRunner
 
+import p2pftl
 from p2pftl.cli.errors import ErrorHandlingGroup
 from p2pftl.cli.options import Quiet
 from p2pftl.core.utils.progress import (
@@ -99,3 +104,20 @@ def test_only_a_watched_activity_stalls_and_only_until_it_advances(is_watched: b
     assert ("no batch" in format_progress(activity.measure_progress())) == is_watched
     activity.advance()
     assert not activity.measure_progress().stalled_seconds
+
+
+@pytest.mark.parametrize("call", [p2pftl.run, p2pftl.compare])
+def test_python_api_counts_sites_and_items_while_it_first_reads_datasets(
+    call: Callable[..., object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pipe = io.StringIO()
+    monkeypatch.setattr(sys, "stderr", pipe)
+
+    class SlowItems(list[Any]):
+        def __getitem__(self, index: Any) -> Any:
+            wait_for(lambda: re.search(r"1/3.*'b'.* 0/2", pipe.getvalue()))
+            raise KeyboardInterrupt
+
+    items = [(np.zeros(2), 0), (np.ones(2), 1)]
+    with pytest.raises(KeyboardInterrupt):
+        call(data={"a": items, "b": SlowItems(items), "c": items})
