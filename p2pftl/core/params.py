@@ -142,6 +142,11 @@ class ParameterLayout:
         return vector
 
 
+def are_bitwise_equal(a: Vector, b: Vector) -> bool:
+    """Return whether two vectors have the same bits, so that -0.0 differs from 0.0."""
+    return bool(np.array_equal(a.view(np.uint32), b.view(np.uint32)))
+
+
 def count_elements(ranges: Ranges) -> int:
     """Return the number of elements in `ranges`."""
     return sum(stop - start for start, stop in ranges)
@@ -191,12 +196,19 @@ def merge_ranges(*range_sets: Ranges) -> Ranges:
 
 
 def weighted_sum(
-    vectors: Sequence[Vector], weights: Sequence[float], reference: Vector | None = None
+    vectors: Sequence[Vector],
+    weights: Sequence[float],
+    reference: Vector | None = None,
+    *,
+    divisor: float = 1.0,
 ) -> Vector:
     """Return reference + sum_k weights_k (vectors_k - reference). The reference defaults to 0.
 
     The terms are added in the given order, in float64, and rounded once. This is done chunk by
     chunk, so that each vector is read once and no temporary array is as long as the result.
+
+    Args:
+        divisor: divides the result before it is rounded
     """
     result = np.empty(len(vectors[0] if reference is None else reference), np.float32)
     buffer = np.empty((3, min(len(result), _CHUNK_SIZE)), np.float64)
@@ -208,6 +220,8 @@ def weighted_sum(
             None if reference is None else reference[rows],
             buffer[:, : len(result) - start],
         )
+        if divisor != 1:
+            total /= divisor
         np.copyto(result[rows], total, "same_kind")
     return result
 

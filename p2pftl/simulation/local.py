@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import ClassVar
 
 import numpy as np
 
@@ -21,7 +22,12 @@ class LocalExecutor:
     Args:
         shuffle: random generator that reorders steps and deliveries, as a busy cluster would. The
             run's result must not depend on it. None keeps the order of the calls.
+
+    Attributes:
+        can_die_alone: see `Worker`. The participants share the process of the run.
     """
+
+    can_die_alone: ClassVar[bool] = False
 
     def __init__(self, *, shuffle: np.random.Generator | None = None) -> None:
         self.shuffle = shuffle
@@ -40,7 +46,7 @@ class LocalExecutor:
         store: CheckpointStore,
         checkpoint: Checkpoint | None = None,
     ) -> list[StepResult]:
-        worker = Worker(build_participant, store)
+        worker = Worker(build_participant, store, can_die_alone=self.can_die_alone)
         worker.inherit_from(getattr(self, "worker", None))
         self.worker = worker
         self._orders = []

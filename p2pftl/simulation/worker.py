@@ -96,12 +96,15 @@ class Worker:
     already known, so other participants can advance in the meantime. The training is computed by
     the next step at the latest.
 
-    A participant's state is saved every `store.every` rounds and when it finishes.
+    The state from which a participant restarts is saved every `store.every` rounds and when it
+    finishes.
 
     Args:
         short_training_time: threshold in seconds. In synchronous runs, if training all members is
             estimated to take less, training is computed in the step that begins it. This needs one
             call per round instead of two, but reports the previous round later.
+        can_die_alone: whether the run outlives this process. Otherwise only participants with a
+            scripted crash can restart, and no other states are saved.
     """
 
     def __init__(
@@ -109,10 +112,13 @@ class Worker:
         build_participant: ParticipantBuilder,
         store: CheckpointStore,
         short_training_time: float = 0.0,
+        *,
+        can_die_alone: bool = True,
     ) -> None:
         self.build_participant = build_participant
         self.store = store
         self.short_training_time = short_training_time
+        self.can_die_alone = can_die_alone
         self.members: dict[str, SimulatedParticipant] = {}
         self._unsaved: dict[str, int] = {}
         # training runs that are not computed yet: virtual time of their end, by participant
@@ -141,9 +147,15 @@ class Worker:
         for name in names:
             self.members[name] = self._build(name)
             steps.append(self.members[name].start_peer(0.0))
-            self.store.save(name, self.members[name].peer.snapshot())
+            self._save_restart_state(name)
             self.store.save_ledger(name, self.members[name].ledger.content)
         return steps
+
+    def _save_restart_state(self, name: str, state: bytes | None = None) -> None:
+        """Save `state`, by default the present one, if the participant may have to restart."""
+        member = self.members[name]
+        if self.can_die_alone or member.simulated_network.crashes(name):
+            self.store.save(name, state or member.peer.snapshot())
 
     def save_checkpoint(self, file: Path) -> dict[str, str]:
         """Write all participants' states to `file`, and map each participant to the file name.
@@ -188,7 +200,7 @@ class Worker:
     def _load_member(self, name: str, saved: MemberCheckpoint) -> StepResult:
         member = self.members[name]
         step = member.load_checkpoint(saved.member)
-        self.store.save(name, saved.revival or member.peer.snapshot())
+        self._save_restart_state(name, saved.revival)
         self.store.save_ledger(name, member.ledger.content)
         self._unsaved[name] = saved.unsaved
         self._note_started_training(name)
@@ -243,7 +255,7 @@ class Worker:
             self.store.save_ledger(name, member.ledger.content)
         unsaved = self._unsaved.get(name, 0) + step.round_done
         if unsaved >= self.store.every or (unsaved and step.done):
-            self.store.save(name, self.members[name].peer.snapshot())
+            self._save_restart_state(name)
             unsaved = 0
         self._unsaved[name] = unsaved
         return step

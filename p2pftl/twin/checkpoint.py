@@ -18,6 +18,7 @@ from p2pftl.core.params import (
     ParameterLayout,
     Ranges,
     Vector,
+    are_bitwise_equal,
     gather_ranges,
     merge_ranges,
     ranges_cover_whole_vector,
@@ -81,7 +82,7 @@ class ModelDelta:
             for start, stop in layout.spans
             if start < stop
             and not self._stores(start, stop)
-            and not _are_bitwise_equal(vector[start:stop], self.initial[start:stop])
+            and not are_bitwise_equal(vector[start:stop], self.initial[start:stop])
         ]
         stored = merge_ranges(self.ranges, tuple(changed))
         return ModelDelta(self.initial, stored, gather_ranges(vector, stored))
@@ -290,11 +291,6 @@ class CloudCheckpoint:
 
 
 PeerCheckpoint = TwinCheckpoint | CloudCheckpoint
-
-
-def _are_bitwise_equal(a: Vector, b: Vector) -> bool:
-    # As floats, -0.0 would equal 0.0, and a resumed run could get another digest.
-    return bool(np.array_equal(a.view(np.uint32), b.view(np.uint32)))
 
 
 CHECKPOINT_TYPES = (

@@ -11,7 +11,6 @@ from statistics import median_low
 from typing import ClassVar
 
 import numpy as np
-import numpy.typing as npt
 
 from p2pftl.core import events
 from p2pftl.core.params import (
@@ -19,6 +18,7 @@ from p2pftl.core.params import (
     ParameterLayout,
     Ranges,
     Vector,
+    are_bitwise_equal,
     gather_ranges,
     scatter_ranges,
     weighted_sum,
@@ -42,7 +42,7 @@ from p2pftl.twin.cloud_interfaces import (
     Upload,
 )
 from p2pftl.twin.endpoint import Endpoint
-from p2pftl.twin.interfaces import DeviceStatus
+from p2pftl.twin.interfaces import Bytes, Codec, DeviceStatus
 from p2pftl.twin.lasting_values import find_lasting_ranges, read_values, replace_values
 from p2pftl.twin.merging import drop_non_finite_scores, filter_uploads
 from p2pftl.twin.messaging import make_message_number
@@ -446,7 +446,7 @@ class Cloud:
         """Forget the answered uploads, and call the missing twins to the next round."""
         number = self._find_current_round() + self.cloud_settings.every
         for name in self._find_missing_twins():
-            header = self._build_header(t, name, "answer", (), NO_PAYLOAD)
+            header = self._build_header(t, name, "answer", (), hash_payload(NO_PAYLOAD))
             header = replace(header, round=min(number, self.settings.rounds - 1))
             call = self.endpoint.send(header, NO_PAYLOAD, self.cloud_settings.deadline)
             self._calls[call.number] = name
@@ -523,6 +523,7 @@ class Cloud:
         Args:
             declined: the twins that get no model
         """
+        encoder = _AnswerEncoder(self.settings.codecs["answer"])
         for name in sorted(self.uploads.keys() - declined):
             if name in models:
                 ranges = self.uploads[name].header.ranges
@@ -531,20 +532,26 @@ class Cloud:
                 model = self._get_model(name)
                 ranges = _find_known_ranges(model)
                 values = gather_ranges(model, ranges)
-            if self._can_be_behind and self.uploads[name].header.round > self.merged_round:
-                ranges = ()
-            payload = self.settings.codecs["answer"].encode(values) if ranges else NO_PAYLOAD
-            self.send_reply(t, name, "answer", ranges, payload)
-            if ranges:
-                self.attendance.record_answer(name, make_message_number(self.incarnation, self.seq))
+            is_ahead = self._can_be_behind and self.uploads[name].header.round > self.merged_round
+            if is_ahead or not ranges:
+                self.send_reply(t, name, "answer", (), NO_PAYLOAD)
+                continue
+            self.send_reply(t, name, "answer", ranges, *encoder.encode(values))
+            self.attendance.record_answer(name, make_message_number(self.incarnation, self.seq))
 
     def send_reply(
-        self, t: float, receiver: str, kind: str, ranges: Ranges, payload: npt.NDArray[np.uint8]
+        self,
+        t: float,
+        receiver: str,
+        kind: str,
+        ranges: Ranges,
+        payload: Bytes,
+        sha256: bytes | None = None,
     ) -> None:
-        """Send a twin a reply to its pending upload."""
+        """Send a twin a reply to its pending upload. `sha256` is the payload's hash, if known."""
         upload = self.uploads[receiver].header
         header = replace(
-            self._build_header(t, receiver, kind, ranges, payload),
+            self._build_header(t, receiver, kind, ranges, sha256 or hash_payload(payload)),
             round=upload.round,
             samples=upload.samples,
             reply_to=make_message_number(upload.incarnation, upload.seq),
@@ -553,7 +560,7 @@ class Cloud:
             self._outputs.append(self.endpoint.send(header, payload))
 
     def _build_header(
-        self, t: float, receiver: str, kind: str, ranges: Ranges, payload: npt.NDArray[np.uint8]
+        self, t: float, receiver: str, kind: str, ranges: Ranges, sha256: bytes
     ) -> MessageHeader:
         """Build the header of the cloud's next message, which refers to no upload yet."""
         self.seq += 1
@@ -582,8 +589,26 @@ class Cloud:
             sent_at=float(t),
             reply_to=NO_REPLY,
             device_status=DeviceStatus() if ranges else DeviceStatus(quality=0.0),
-            sha256=hash_payload(payload),
+            sha256=sha256,
         ).with_counted_round(self.counted_rounds.get(receiver, -1))
+
+
+class _AnswerEncoder:
+    """An encoder that reuses its last result, because most twins get the same model."""
+
+    def __init__(self, codec: Codec) -> None:
+        self._codec = codec
+        self._values: Vector | None = None
+        self._encoded = NO_PAYLOAD, b""
+
+    def encode(self, values: Vector) -> tuple[Bytes, bytes]:
+        """Return the payload for `values`, and its hash."""
+        last = self._values
+        if last is None or not (values is last or are_bitwise_equal(values, last)):
+            payload = self._codec.encode(values)
+            self._values = values
+            self._encoded = payload, hash_payload(payload)
+        return self._encoded
 
 
 def _find_known_ranges(model: Vector) -> Ranges:

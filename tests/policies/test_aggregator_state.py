@@ -18,7 +18,7 @@ from p2pftl.topology.incidents import Crash
 from p2pftl.twin.checkpoint import TwinState
 from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
 from p2pftl.twin.twin import Twin
-from tests.support.toys import Heavy, Pull, simulate, toy
+from tests.support.toys import Heavy, Pull, SavingExecutor, conduct, toy
 
 
 @pytest.fixture
@@ -59,8 +59,9 @@ def test_aggregator_state_is_restored_exactly_after_crash(
         "task": Heavy,
         "rounds": 8,
     }
-    calm = simulate(toy(**run), tmp_path / "calm")
-    crashed = simulate(toy(**run, incidents=[Crash("ct-03", 1.7, 0.3)]), tmp_path / "crashed")
+    calm = conduct(toy(**run), SavingExecutor(), tmp_path / "calm")
+    incidents = [Crash("ct-03", 1.7, 0.3)]
+    crashed = conduct(toy(**run, incidents=incidents), SavingExecutor(), tmp_path / "crashed")
     assert [event.twin for event in crashed.of(events.Revived)] == ["ct-03"]
     for name, vector in calm.vectors.items():
         one, other = (
@@ -98,7 +99,7 @@ class Thawing(Pull):
 
 def test_aggregator_state_is_resized_when_more_layers_become_shared(tmp_path: Path) -> None:
     run = toy(rounds=2, task=Thawing, aggregator=Remembering())
-    simulate(run, tmp_path)
+    conduct(run, SavingExecutor(), tmp_path)
     twin = run("ct-01")
     assert isinstance(twin, Twin)
     body, head = twin.task.layout.spans  # type: ignore[attr-defined]

@@ -34,7 +34,7 @@ from p2pftl.topology.incidents import Crash
 from p2pftl.twin.checkpoint import TwinState
 from p2pftl.twin.twin import Twin
 from tests.support.cases import keep_fast
-from tests.support.toys import Frozen, Heavy, simulate, toy
+from tests.support.toys import Frozen, Heavy, SavingExecutor, conduct, simulate, toy
 
 
 def state() -> TwinState:
@@ -287,7 +287,7 @@ def test_twin_crash_without_message_loss_leaves_final_models_identical(
 def test_checkpoint_omits_frozen_backbone_and_still_restores_full_model(tmp_path: Path) -> None:
     """LARGE has 40,000 elements below a head of 10,000."""
     run = toy(rounds=4, rate=0.3, task=Frozen, partners=NoPartners())
-    outcome = simulate(run, tmp_path)
+    outcome = conduct(run, SavingExecutor(), tmp_path)
     twin = run("ct-01")
     assert isinstance(twin, Twin)
     saved = CheckpointStore(tmp_path).load("ct-01")
@@ -320,5 +320,5 @@ def test_crashed_twin_repeats_rounds_since_last_checkpoint(every: int, tmp_path:
 
 
 def test_checkpoint_store_leaves_no_temporary_files(tmp_path: Path) -> None:
-    simulate(toy(rounds=3), tmp_path)
+    conduct(toy(rounds=3), SavingExecutor(), tmp_path)
     assert sorted(os.listdir(tmp_path)) == [f"ct-0{k}.state" for k in range(1, 9)]

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from p2pftl.core.events import Revived
 from p2pftl.policies.aggregators import PushSum, WeightedMean
 from p2pftl.policies.codecs import Half
 from p2pftl.policies.mixing import Uniform
@@ -17,6 +18,7 @@ from p2pftl.simulation.event_queue import MessageInTransit
 from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.topology.graph import CLOUD
+from p2pftl.topology.incidents import Crash
 from tests.support.cases import keep_fast
 from tests.support.policies.own_policies import SampleWeighted
 from tests.support.toys import Heavy, make_faulty_run, simulate, toy
@@ -113,3 +115,9 @@ def test_executor_raises_key_error_for_cloud_model_parameters(tmp_path: Path) ->
     with pytest.raises(KeyError):
         executor.vector(CLOUD)
     assert MessageInTransit(CLOUD, "ct-01", (1.0,), 3, b"", None).envelope_id == (CLOUD, 3)
+
+
+def test_local_executor_saves_restart_states_only_for_scripted_crashes(tmp_path: Path) -> None:
+    outcome = simulate(toy(rounds=4, incidents=[Crash("ct-03", 1.2, 0.5)]), tmp_path)
+    assert [event.twin for event in outcome.of(Revived)] == ["ct-03"]
+    assert [file.stem for file in tmp_path.rglob("*.state")] == ["ct-03"]

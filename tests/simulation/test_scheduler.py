@@ -71,6 +71,8 @@ class Frail(LocalExecutor):
     all lives.
     """
 
+    can_die_alone = True
+
     def __init__(
         self,
         deaths: dict[str, Sequence[int]],

@@ -465,6 +465,12 @@ class QuickStore(CheckpointStore):
         super().save(name, state)
 
 
+class SavingExecutor(LocalExecutor):
+    """Saves the restart state of every participant, as the Ray executor does."""
+
+    can_die_alone = True
+
+
 def simulate(run: Toy, folder: Path, *, shuffle: int | None = None) -> Outcome:
     """Run a toy to its end in this process.
 

@@ -18,6 +18,7 @@ from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.registry import find_policy, list_policies
 from p2pftl.policies.cloud.clustered import ClusteredFL
 from p2pftl.policies.cloud.fedavg import FedAvg
+from p2pftl.policies.codecs import Dense
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.simulation.event_queue import MessageInTransit
@@ -407,6 +408,19 @@ def test_crashed_cloud_restarts_and_resumes_aggregation(
     assert outcome.of(events.CloudMerged)[-1].t > 3.3
     assert not outcome.degraded
     assert len(outcome.of(events.TwinDone)) == 4
+
+
+def test_cloud_encodes_a_model_once_for_all_twins_that_get_it(tmp_path: Path) -> None:
+    encoded = []
+
+    class Counted(Dense):
+        def encode(self, vector: Any) -> Any:
+            encoded.append(vector)
+            return super().encode(vector)
+
+    outcome = simulate(cloudy(rounds=3, codec=Counted()), tmp_path)
+    assert len(outcome.of(events.Merged)) == 3 * 4
+    assert len(encoded) == 3 * (4 + 1)
 
 
 def test_cloud_crash_scheduled_after_run_ends_is_ignored(tmp_path: Path) -> None:

@@ -34,6 +34,8 @@ _OLD_VERSIONS = ("0.1.", "0.2.", "0.3.", "0.4.")
 BACKBONE_FOLDER = "backbone"
 LORA_SCALE = "lora_scale"
 """Name of the buffer of a layer with LoRA that holds alpha / rank."""
+CAVEAT_BYTES = 2048  # a multiple of 8, which keeps the tensors aligned
+_LENGTH_BYTES = 8
 _READ_ERRORS = (OSError, SafetensorError, TypeError, ValueError, RecursionError)
 
 
@@ -64,13 +66,40 @@ def read_card(path: Path) -> ModelCard | None:
     return None
 
 
+def write_model_file(path: Path, tensors: dict[str, Vector], card: Mapping[str, object]) -> None:
+    """Write tensors and their card atomically, with room in the header for `add_caveats`."""
+    content = memoryview(save(tensors, metadata=encode_card(card, tensors)))
+    end = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES], "little")
+    header = bytes(content[_LENGTH_BYTES:end])
+    write_atomically(path, [_pad_header(header, len(header) + CAVEAT_BYTES), content[end:]])
+
+
 def add_caveats(path: Path, caveats: Sequence[str]) -> None:
-    """Add the caveats that a model file's card lacks. Do nothing if there is no such file."""
+    """Add the caveats that a model file's card lacks. Do nothing if there is no such file.
+
+    The tensors are written again only if the header has no room.
+    """
     card = read_card(path)
-    if card and (new := [text for text in caveats if text not in card["caveats"]]):
-        tensors = _read_checked(path, card["digest"])
-        metadata = encode_card({**card, "caveats": card["caveats"] + new}, tensors)
-        write_atomically(path, save(tensors, metadata=metadata))
+    if not (card and (new := [text for text in caveats if text not in card["caveats"]])):
+        return
+    extended = {**card, "caveats": card["caveats"] + new}
+    with path.open("r+b") as file:
+        room = int.from_bytes(file.read(_LENGTH_BYTES), "little")
+        entries = json.loads(file.read(room)) | {"__metadata__": {CARD_KEY: json.dumps(extended)}}
+        header = json.dumps(entries, separators=(",", ":")).encode()
+        if len(header) <= room:
+            file.seek(0)
+            file.write(_pad_header(header, room))
+            return
+    write_model_file(path, _read_checked(path, card["digest"]), extended)
+
+
+def _pad_header(header: bytes, length: int) -> bytes:
+    """Return the start of a safetensors file, whose JSON header may end with spaces.
+
+    See https://github.com/huggingface/safetensors#format.
+    """
+    return length.to_bytes(_LENGTH_BYTES, "little") + header.ljust(length)
 
 
 def read_model_file(path: Path) -> tuple[ModelCard, dict[str, Vector]]:

@@ -8,14 +8,16 @@ Reference: McMahan et al. 2017, https://arxiv.org/abs/1602.05629
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from bisect import bisect, bisect_left
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import ClassVar
 
 import numpy as np
 
-from p2pftl.core.params import ParameterLayout, Vector, gather_ranges
-from p2pftl.policies.cloud.similarity import mask_tensor_kinds
+from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges, weighted_sum
 from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, CoordinatorReply, Upload
 
 
@@ -47,17 +49,36 @@ def average_uploads(
     Args:
         fallback: values for elements that no twin sent, [size]; 0 if None
     """
-    total = np.zeros(layout.size, np.float64)
-    weights = np.zeros(layout.size, np.float64)
-    is_sum = mask_tensor_kinds(layout, "sum")
-    for name in sorted(uploads):  # so that rounding does not depend on the order of arrival
-        upload = uploads[name]
-        offset = 0
-        shares = np.where(is_sum, 1.0, upload.samples)
-        for start, stop in upload.ranges:
-            values = upload.values[offset : offset + stop - start].astype(np.float64)
-            total[start:stop] += shares[start:stop] * values
-            weights[start:stop] += shares[start:stop]
-            offset += stop - start
-    mean: Vector = np.divide(total, weights, out=total, where=weights > 0).astype(np.float32)
-    return mean if fallback is None else np.where(weights > 0, mean, fallback)
+    mean = np.zeros(layout.size, np.float32) if fallback is None else fallback.copy()
+    kinds = zip(layout.names, layout.kinds, strict=True)
+    sums = layout.ranges(name for name, kind in kinds if kind == "sum")
+    # Sorted, so that rounding does not depend on the order of arrival.
+    ordered = [uploads[name] for name in sorted(uploads)]
+    for (start, stop), parts in _cut_into_pieces(ordered, sums).items():
+        is_sum = any(first <= start < last for first, last in sums)
+        weights = [1.0 if is_sum else float(part.samples) for part in parts]
+        if total := sum(weights):
+            values = [part.values for part in parts]
+            mean[start:stop] = weighted_sum(values, weights, divisor=total)
+    return mean
+
+
+def _cut_into_pieces(
+    uploads: Sequence[Upload], cuts: Ranges
+) -> dict[tuple[int, int], list[Upload]]:
+    """Cut the uploads at the ends of all their ranges and of `cuts`, without copying values.
+
+    Returns:
+        For each piece [start, stop) of the model, the parts of the uploads that cover it.
+    """
+    spans = {*cuts, *(span for upload in uploads for span in upload.ranges)}
+    edges = sorted({edge for span in spans for edge in span})
+    pieces: dict[tuple[int, int], list[Upload]] = defaultdict(list)
+    for upload in uploads:
+        rest = upload.values
+        for first, last in upload.ranges:
+            for start, stop in pairwise(edges[bisect_left(edges, first) : bisect(edges, last)]):
+                part = Upload(rest[: stop - start], ((start, stop),), upload.samples)
+                pieces[start, stop].append(part)
+                rest = rest[stop - start :]
+    return pieces

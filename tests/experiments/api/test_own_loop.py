@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import copy
 import runpy
+import sys
 from collections import defaultdict
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -19,6 +21,7 @@ from typer.testing import CliRunner
 
 import p2pftl
 from p2pftl.errors import P2pftlError
+from p2pftl.learning.networks.model_file import read_card
 from p2pftl.policies import TrainingRound
 from tests.support.cases import slow
 from tests.support.cli.app import app
@@ -438,3 +441,24 @@ def test_example_project_has_at_most_20_lines_for_p2pftl(file: Path) -> None:
     own += scenario.read_text() if scenario.exists() else ""
     lines = [line for line in map(str.strip, own.splitlines()) if line and line[0] != "#"]
     assert 0 < len(lines) < 20  # one more imports p2pftl
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the written bytes")
+def test_local_run_without_checkpoints_writes_nothing_large_but_each_model_file_once() -> None:
+    before = psutil.Process().io_counters().write_chars
+    run = p2pftl.run(
+        model=nn.Linear(1000, 1000),
+        data={site: (torch.randn(10, 1000), torch.zeros(10)) for site in "ab"},
+        train=lambda network, loader, round: network.weight.data.add_(1).mean(),
+        evaluate=lambda network, loader: {"mean": network.weight.mean()},
+        monitor={"mean": "max"},
+        method="fedavg",
+        rounds=3,
+        checkpoint={"seconds": None},
+        quiet=True,
+        report=False,
+    )
+    written = psutil.Process().io_counters().write_chars - before
+    files = [*run.path.rglob("*.safetensors")]
+    assert written == pytest.approx(sum(file.stat().st_size for file in files), rel=0.1)
+    assert all(read_card(file)["caveats"] for file in files)
