@@ -306,19 +306,25 @@ def _check_normalisation(mean: tuple[float, ...] | None, std: tuple[float, ...] 
         )
 
 
+MAX_THREADS = 256
+
+
 @dataclass(frozen=True)
 class ComputeSettings:
-    """Number format and device of the network's computations.
+    """Number format, device and threads of the network's computations.
 
     Attributes:
         precision: number format for the inputs of convolutions and matrix products outside the
             head: fp32, bf16 (bfloat16), or auto (bf16 if it was measured to be faster on this type
             of processor). Parameters, gradients, normalisation, logits and loss always use fp32
         device: cpu, cuda (an NVIDIA GPU), or auto (the GPU if a trial on it works)
+        threads: number of threads with which a twin trains and scores. Each number rounds
+            differently, and so gives another digest
     """
 
     precision: Precision | Literal["auto"] = "fp32"
     device: Device | Literal["auto"] = "auto"
+    threads: Annotated[int, Ge(1), Le(MAX_THREADS)] = 1
 
 
 def _require_for_drift(key: str, is_allowed: Callable[[Any], object], fix: str) -> Requires:

@@ -33,6 +33,7 @@ from p2pftl.learning.networks.covariates import attach_covariates, split_covaria
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.structure import GroupedNetwork
 from p2pftl.learning.networks.trial import draw_noise
+from p2pftl.learning.torch_setup import use_threads
 from p2pftl.learning.training_loop import use_isolated_random_state
 
 Rows = npt.NDArray[np.int64]
@@ -305,12 +306,15 @@ class FrozenLayers:
         network = self.cache.network
         features = list[Tensor]()
         size = _choose_batch(network, inputs)
-        for part in torch.split(inputs, 1 if network.is_private else size):
-            padded = part if len(part) == size else part[torch.arange(size) % len(part)]
-            # Random numbers must not depend on how many were drawn for earlier images.
-            with use_isolated_random_state(network.device, 0):
-                features += network.forward_until(padded, self.depth)[: len(part)].cpu().unbind()
-            count_images(len(part))
+        # Threads change the rounding of some layers, and any later caller may get these features.
+        with use_threads(network.compute.threads):
+            for part in torch.split(inputs, 1 if network.is_private else size):
+                padded = part if len(part) == size else part[torch.arange(size) % len(part)]
+                # Random numbers must not depend on how many were drawn for earlier images.
+                with use_isolated_random_state(network.device, 0):
+                    outputs = network.forward_until(padded, self.depth)
+                features += outputs[: len(part)].cpu().unbind()
+                count_images(len(part))
         return features
 
     def _stack(self, features: list[Tensor]) -> Tensor:

@@ -297,6 +297,7 @@ class Federation:
             round_seconds=scenario.live.round_seconds,
             max_samples={name: studies * len(shard.train) for name, shard in self.shards.items()},
             sampling=sampling,
+            threads=scenario.compute.threads,
             absent_rounds=self.simulated_network.list_absent_rounds(),
             cloud_overrules_gossip=bool(
                 strategy and (strategy.robust_rule or strategy.forms_clusters)

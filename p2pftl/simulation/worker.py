@@ -17,6 +17,7 @@ from p2pftl.core.utils.optional import suggest_install
 from p2pftl.core.utils.progress import label_activities
 from p2pftl.core.utils.state_codec import pack_state
 from p2pftl.learning.interfaces import CurrentData, Task
+from p2pftl.learning.torch_setup import use_threads
 from p2pftl.simulation.checkpoint_store import CheckpointStore, read_state_file, write_state_file
 from p2pftl.simulation.event_queue import MessageInTransit, StepResult
 from p2pftl.simulation.participant import ParticipantCheckpoint, SimulatedParticipant
@@ -331,10 +332,11 @@ def query_twin_models(twin: Twin, query: ModelQuery[T]) -> list[T]:
     last = twin.scored_model.vector
     best = twin.best_vector if query.with_best else None
     data = twin.get_data()
-    result = query.compute(twin.task, last, data)
-    if best is None:
-        return [result]
-    return [result, result if (best == last).all() else query.compute(twin.task, best, data)]
+    with use_threads(twin.settings.threads):
+        result = query.compute(twin.task, last, data)
+        if best is None:
+            return [result]
+        return [result, result if (best == last).all() else query.compute(twin.task, best, data)]
 
 
 def convert_error(subject: str, error: Exception) -> P2pftlError:

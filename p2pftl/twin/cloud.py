@@ -24,6 +24,7 @@ from p2pftl.core.params import (
     weighted_sum,
 )
 from p2pftl.learning.interfaces import CurrentData, LastRoundAwareTask, Task, TrainingDiverged
+from p2pftl.learning.torch_setup import use_threads
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
 from p2pftl.twin.absence import (
@@ -511,7 +512,8 @@ class Cloud:
         if not is_last and rounds_to_evaluation >= self.cloud_settings.every:
             return {}
         model = np.where(is_known, self.model, self.task.initial_parameters())
-        scores = drop_non_finite_scores(self.task.score(model, "test", CurrentData(), number))
+        with use_threads(self.settings.threads):
+            scores = drop_non_finite_scores(self.task.score(model, "test", CurrentData(), number))
         keys = self.settings.metrics.keys
         return {key: float(scores[key]) for key in keys if scores.get(key) is not None}
 

@@ -25,6 +25,7 @@ from p2pftl.core.params import (
     scatter_ranges,
 )
 from p2pftl.learning.interfaces import CurrentData, Task
+from p2pftl.learning.torch_setup import use_threads
 from p2pftl.twin.absence import RoundState
 from p2pftl.twin.cloud_interfaces import Upload
 from p2pftl.twin.interfaces import AggregatorState, WeightedUpdate
@@ -165,17 +166,20 @@ def score_twin_model(
     them.
     """
     saves_predictions = settings.save_predictions and round + 1 >= settings.rounds
+
+    def score(split: str) -> Mapping[str, Any]:
+        with use_threads(settings.threads):
+            return task.score(vector, split, data, round)
+
     for split in ("validation", "test"):
-        metrics = drop_non_finite_scores(task.score(vector, split, data, round))
+        metrics = drop_non_finite_scores(score(split))
         predictions = metrics.pop("answers", None)
         known = {"own": metrics.pop("own_test", None)}
         # Add the metrics that are defined on other test sets, unless this split has no scores.
         wanted_metrics = list(settings.metrics) if metrics else []
         for metric in wanted_metrics:
             if metric.test and split == "test":
-                scores = known.get(metric.test) or task.score(
-                    vector, f"{metric.test}_test", data, round
-                )
+                scores = known.get(metric.test) or score(f"{metric.test}_test")
                 metrics[metric.key] = drop_non_finite_scores(scores).get(metric.tested_key)
             elif metric.test and metric is settings.metrics.leading:
                 metrics[metric.key] = metrics.get(metric.tested_key)  # it chooses the best model

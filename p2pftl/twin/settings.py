@@ -76,6 +76,7 @@ class ProtocolSettings:
             on after the last one until there is a sum. None if no organiser decides whom to await,
             as in a simulation.
         shares_test_scores: whether the twin's test patients take part in `privacy.evaluate`
+        threads: number of threads for training and scoring
     """
 
     run: str
@@ -113,6 +114,7 @@ class ProtocolSettings:
     awaited: frozenset[str] | None = None
     shares_test_scores: bool = True
     has_strict_filter: bool = False
+    threads: int = 1
 
     def is_absent(self, twin: str, round: int) -> bool:
         """Return whether the scenario makes a twin sit out `round`."""

@@ -51,6 +51,7 @@ from p2pftl.learning.interfaces import (
     TrainingDiverged,
 )
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
+from p2pftl.learning.torch_setup import use_threads
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
 from p2pftl.twin.absence import AbsenceRule, Attendance, Cause, Role, RoundState
@@ -280,7 +281,8 @@ class Twin:
 
         def train_on(data: CurrentData) -> LocalTrainingResult | None:
             state = self.optimizer_state
-            return trainer.train_locally(self.vector, started.round, data, state, **options)
+            with use_threads(self.settings.threads):
+                return trainer.train_locally(self.vector, started.round, data, state, **options)
 
         try:
             return self.algorithms.run_training(train_on, started.round, started.data)

@@ -377,7 +377,8 @@ class _Comparison:
     def _make_process_pool(self, specs: Sequence[RunSpec]) -> RunProcessPool:
         """Choose how many of the runs are executed at a time, and on which GPUs."""
         is_local = self.options.executor == "local"
-        jobs = self.options.jobs or (count_usable_cores() if is_local else 1)
+        threads = max((spec.scenario.compute.threads for spec in specs), default=1)
+        jobs = self.options.jobs or (max(1, count_usable_cores() // threads) if is_local else 1)
         jobs = min(jobs, max(1, len(specs)))
         on_gpu = [spec.scenario for spec in specs if spec.scenario.compute.device != "cpu"]
         allocator = GpuAllocator()

@@ -20,10 +20,12 @@ from p2pftl.experiments.runner.peak_memory import describe_peak_memory, measure_
 from p2pftl.experiments.runner.run_pass import make_run_planned_event
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.experiments.runner.wall_time import describe_wall_time
+from p2pftl.learning.config import MAX_THREADS
 from p2pftl.reporting.results.profiles import Profiles
 from p2pftl.scenario.federation import Federation, build_federation, profile_twins
 from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.schema import Scenario
+from p2pftl.topology.graph import CLOUD
 
 TRIAL_MODULE = "p2pftl.experiments.runner.timing_trial"  # imports about as much as an actor
 
@@ -34,7 +36,7 @@ class PlanPreview:
 
     Attributes:
         planned: the first event that the run would record
-        packing: how the twins would be packed into Ray actors on this machine
+        packing: how the twins would be packed into Ray actors on this machine, and use its cores
         security: how messages are signed, encrypted and filtered
         cache: where features would be cached, "" if none are
         wall_time: how long the run would take on this machine
@@ -75,6 +77,7 @@ def preview_plan(scenario: Scenario) -> PlanPreview:
                 partial(_run_trial, plan, source_plan, cores, actor_seconds)
             )
     packing = plan.assign_worker_processes(cores, list_gpus()).reason
+    packing = "; ".join(filter(None, [packing, advise_on_threads(plan, cores)]))
     filters = "strict" if scenario.has_robust_rule else "on"
     if not scenario.filters_updates:
         filters = "off"
@@ -83,6 +86,22 @@ def preview_plan(scenario: Scenario) -> PlanPreview:
     # other sources may have to make their images first, which takes long
     profiles = profile_twins(plan, with_pixels=isinstance(scenario.data.source, SiteSource))
     return PlanPreview(planned, packing, security, cache, profiles, wall_time, memory, federation)
+
+
+def advise_on_threads(plan: Plan, cores: int) -> str:
+    """Suggest a value of `compute.threads` if it leaves cores idle or exceeds them, else ""."""
+    threads = plan.compute.threads
+    if threads > cores:
+        return f"there are fewer cores than threads, which is slow: set compute.threads: {cores}"
+    workers = plan.assign_worker_processes(cores).workers
+    busy = sum(CLOUD not in names for names in workers)
+    if sampling := plan.settings.sampling:
+        busy = min(busy, sampling.count)
+    fitting = min(cores // busy, MAX_THREADS)
+    if plan.compute_device != "cpu" or fitting <= threads:
+        return ""
+    idle = cores - busy * threads
+    return f"{idle} of {cores} cores would be idle: set compute.threads: {fitting}"
 
 
 def _run_trial(

@@ -501,7 +501,9 @@ def _start_executor(
     # More actors than these would not start, even with a core for each participant.
     wanted = federation.assign_worker_processes(len(federation.names)).workers
     try:
-        cores, gpus = executor.reserve(len(wanted), measure_backbone_bytes(scenario))
+        cores, gpus = executor.reserve(
+            len(wanted), measure_backbone_bytes(scenario), scenario.compute.threads
+        )
     except BaseException:  # the caller does not know the executor yet
         executor.stop()
         raise

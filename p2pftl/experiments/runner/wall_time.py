@@ -58,15 +58,18 @@ def extrapolate_to_full_run(
     """
     scenario = plan.scenario
     workers = plan.assign_worker_processes(cores).workers
-    parallel = min(cores, len(workers)) if plan.compute_device == "cpu" else 1
+    is_on_cpu = plan.compute_device == "cpu"
+    threads = min(cores, scenario.compute.threads) if is_on_cpu else 1
+    parallel = min(cores // threads, len(workers)) if is_on_cpu else 1
 
     def estimate_seconds_per_core(work: Mapping[str, float]) -> float:
         """Estimate the wall time of the twins' work when it is spread over the CPU cores.
 
         This is each core's share of the work, or the work of the busiest actor if that is larger.
+        Threads are assumed to share an actor's work without loss.
         """
         loads = [sum(work.get(name, 0.0) for name in names) for names in workers]
-        return max(sum(loads) / parallel, *loads)
+        return max(sum(loads) / parallel, *loads) / threads
 
     training, evaluation = _sum_twin_seconds(plan, costs)
     # Every actor needs the features of the test images. On disk, later actors find them.

@@ -14,6 +14,7 @@ from p2pftl.core.utils.state_codec import pack_state, unpack_state
 from p2pftl.learning.interfaces import OptimizerState, Task, TrainingDiverged
 from p2pftl.learning.privacy.ledger import SimulatedLedger
 from p2pftl.learning.tasks.extended import ExtendedLearner
+from p2pftl.learning.torch_setup import use_threads
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.simulation.worker import ModelQuery
 from p2pftl.twin.twin import Twin
@@ -57,7 +58,8 @@ class LocalBaseline:
         number = max(self._rounds, twin.completed - (twin.settings.cycle or twin.completed))
         if number >= twin.completed:
             return 0
-        with suppress(TrainingDiverged):  # keep the previous model, as a twin does
+        # After divergence, keep the previous model, as a twin does.
+        with suppress(TrainingDiverged), use_threads(twin.settings.threads):
             result = self._task.train_locally(
                 self._vector, number, twin.get_data(), self._optimizer_state
             )

@@ -124,9 +124,10 @@ class ActorRegistry:
         gpu = placement.gpu.name if placement.gpu else None
         if gpu is None and self.cluster.address:
             gpu = ""  # hides the cards of other jobs
-        actor: Any = self._actor_class.options(**options).remote(
-            names, round(cores.get(placement.machine, 0.0)), gpu
-        )
+        own_cores = round(cores.get(placement.machine, 0.0))
+        # Threads that share a core would wait for each other in every layer.
+        slots = max(1, own_cores // self.reservation.threads) if own_cores else 0
+        actor: Any = self._actor_class.options(**options).remote(names, slots, gpu)
         self.actors[self._count] = ActorRecord(
             actor, tuple(names), placement, actor.get_location.remote(), deaths
         )

@@ -118,19 +118,23 @@ class RayExecutor:
             self._serialisation = stack.pop_all()
         self._watchdog = ActorWatchdog(self._actors)
 
-    def reserve(self, processes: int, backbone_bytes: int = 0) -> tuple[int, Sequence[Gpu]]:
+    def reserve(
+        self, processes: int, backbone_bytes: int = 0, threads: int = 1
+    ) -> tuple[int, Sequence[Gpu]]:
         """Reserve free cores and GPUs for up to `processes` actors, and return them.
 
         This waits, and says so, while the cluster has none. Starting the actors frees the rest.
 
         Args:
             backbone_bytes: size of the pretrained weights that each actor holds
+            threads: number of threads, and so of cores, with which each actor computes
 
         Raises:
             UsageError: E611, if the device is "cuda" and the cluster has cores, but no GPU
         """
         self._actors.backbone_bytes = backbone_bytes
         reservation = self._actors.reservation
+        reservation.threads = threads
         reservation.acquire(processes)
         return int(sum(one.cores for one in reservation.list_machines())), reservation.gpus
 

@@ -68,12 +68,14 @@ class Reservation:
 
     Attributes:
         gpus: the reserved cards. A share of a card counts with that share of its free memory.
+        threads: number of cores that one actor can use
     """
 
     def __init__(
         self, cluster: RayCluster, device: DeviceChoice, raise_if_stopped: Callable[[], None]
     ) -> None:
         self.gpus: list[Gpu] = []
+        self.threads = 1
         self._cluster = cluster
         self._device = device
         self._raise_if_stopped = raise_if_stopped
@@ -121,12 +123,12 @@ class Reservation:
         self._has_surplus = self._cluster.address is not None
 
     def release_surplus(self, placements: Collection[WorkerPlacement]) -> None:
-        """Keep one core for each actor and the cards that they use, after a new `acquire`."""
+        """Keep the cores of each actor and the cards that they use, after a new `acquire`."""
         if not self._has_surplus:
             return
         self._has_surplus = False
         cards = {(one.machine, one.gpu.name) for one in placements if one.gpu}
-        needed_cores = Counter(one.machine for one in placements)
+        needed_cores = Counter([one.machine for one in placements] * self.threads)
         unused = []
         for claim in self._claims:
             has_used_card = claim.card and (claim.machine, claim.card.name) in cards
@@ -143,7 +145,7 @@ class Reservation:
                 [
                     _request(1, 0, machine.id)
                     for machine in self._cluster.machines()
-                    for _ in range(min(processes, int(machine.cores)))
+                    for _ in range(min(processes * self.threads, int(machine.cores)))
                 ]
             )
         if self._device == "cpu":

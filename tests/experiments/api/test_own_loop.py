@@ -462,3 +462,31 @@ def test_local_run_without_checkpoints_writes_nothing_large_but_each_model_file_
     files = [*run.path.rglob("*.safetensors")]
     assert written == pytest.approx(sum(file.stat().st_size for file in files), rel=0.1)
     assert all(read_card(file)["caveats"] for file in files)
+
+
+@pytest.mark.parametrize(
+    ("executor", "compute", "threads"),
+    [
+        ("local", {}, 1),
+        ("local", {"threads": 3}, 3),
+        pytest.param("ray", {"threads": 3}, 3, marks=[pytest.mark.slow, pytest.mark.ray]),
+    ],
+)
+def test_twins_train_and_score_with_the_stated_threads(
+    executor: Any, compute: dict[str, int], threads: int
+) -> None:
+    run = p2pftl.run(
+        model=nn.Linear(4, 1),
+        data={site: make_rows(10, seed) for seed, site in enumerate("ab")},
+        train=lambda network, loader, round: {"threads": torch.get_num_threads()},
+        evaluate=lambda network, loader: {"threads": torch.get_num_threads()},
+        monitor={"threads": "max"},
+        rounds=2,
+        compute={"device": "cpu", **compute},
+        executor=executor,
+        quiet=True,
+        report=False,
+    )
+    curves = run.curves[run.curves.metric == "threads"]
+    assert {*curves.split} == {"train", "validation", "test"}
+    assert {*curves.value} == {threads}

@@ -1,9 +1,11 @@
 """`plan` scales a timing trial to the twins, rounds, baselines and cores of a run."""
 
+import re
 from pathlib import Path
 
 import pytest
 
+from p2pftl.experiments.runner.preview import advise_on_threads
 from p2pftl.experiments.runner.timing_trial import LinearTimeModel, RoundCosts, TimingTrial
 from p2pftl.experiments.runner.wall_time import extrapolate_to_full_run
 from p2pftl.scenario.load import load_scenario
@@ -31,6 +33,26 @@ def test_run_time_estimate_accounts_for_steps_evaluations_baseline_and_cores(
     assert parts["training"] == 5 * 3 * twins_per_core
     assert parts["evaluation"] == 2 * 2 * 10 * twins_per_core  # two splits, in rounds 4 and 5
     assert parts["baselines"] == parts["training"] + parts["evaluation"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "cores", "threads"),
+    [
+        ({}, 7, None),
+        ({}, 13, 3),
+        ({"method": "fedavg"}, 8, 2),
+        ({"method": "fedavg", "cloud": {"fraction": 0.5}}, 8, 4),
+        ({"method": "pooled"}, 8, 8),
+        ({"compute": {"threads": 2}}, 8, None),
+        ({"compute": {"threads": 4}}, 2, 2),
+    ],
+)
+def test_plan_suggests_the_threads_that_fill_the_cores(
+    tmp_path: Path, settings: dict[str, object], cores: int, threads: int | None
+) -> None:
+    plan = compile_plan(load_scenario(write(tmp_path, **settings), []))
+    suggested = re.findall(r"compute\.threads: (\d+)", advise_on_threads(plan, cores))
+    assert suggested == ([str(threads)] if threads else [])
 
 
 @pytest.mark.slow

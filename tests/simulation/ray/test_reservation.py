@@ -99,6 +99,14 @@ def test_run_takes_only_the_free_cores_and_share_of_a_gpu(connect: Connect) -> N
     assert list_pending_bundles() == []
 
 
+def test_actor_keeps_a_core_for_each_of_its_threads(connect: Connect) -> None:
+    executor = connect(device="cpu")
+    cores, _ = executor.reserve(2, threads=3)
+    assert cores == 4
+    executor.start_torch_import([["ct-01"]])
+    wait_for(lambda: measure_free() == TOTAL | {"CPU": 1.0})
+
+
 def test_actor_keeps_one_core_and_its_card_and_frees_the_rest(
     connect: Connect, tmp_path: Path
 ) -> None:
