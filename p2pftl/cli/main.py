@@ -254,7 +254,7 @@ def validate(
         from p2pftl.scenario.public_images import check_public_path
 
         check_public_path(scenario.privacy.public)
-    graph = scenario.topology.build(scenario.seed)
+    graph = scenario.build_topology()
     size = f"{format_count(len(graph.names), 'twin')}, {format_count(scenario.rounds, 'round')}"
     text = f"{scenario.name}, {size}, seed {scenario.seed}"
     if scenario.seed_chosen:
@@ -509,5 +509,5 @@ def _print_policy_files(scenario: "Scenario") -> None:
 
 
 def _set_twins_per_actor(scenario: "Scenario", workers: int) -> "Scenario":
-    twins = len(scenario.topology.build(scenario.seed).names)
+    twins = len(scenario.build_topology().names)
     return replace(scenario, twins_per_actor=-(-twins // workers))

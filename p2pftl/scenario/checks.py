@@ -36,8 +36,8 @@ from p2pftl.scenario.robustness import find_aggregator_conflicts
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.sections import CloudSection, DataSection
 from p2pftl.topology.device_incidents import KernelChange, SoftwareUpgrade, convert_to_seconds
-from p2pftl.topology.graph import Topology
-from p2pftl.topology.incidents import Crash
+from p2pftl.topology.graph import CLOUD, Topology
+from p2pftl.topology.incidents import Crash, CutLink, SlowLink
 from p2pftl.topology.timeline import check_incidents
 
 # Conflicts of these keys are reported first, because changing another policy cannot resolve them.
@@ -94,7 +94,7 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
     yield from _check_crashes(scenario)
     # The remaining checks need the topology and its twin names.
     try:
-        topology = scenario.topology.build(scenario.seed)
+        topology = scenario.build_topology()
     except P2pftlError as error:
         yield Conflict("topology", error.problem, error.fix, error.code, error.where)
         return
@@ -476,6 +476,9 @@ def _check_incidents(
 ) -> Iterator[Conflict]:
     try:
         incidents = convert_to_seconds(scenario.incidents, scenario.seconds_per_day)
+        links = (one.link for one in incidents if isinstance(one, SlowLink | CutLink))
+        if not scenario.uses_gossip and any(CLOUD not in link for link in links):
+            topology = scenario.topology.build(scenario.seed)  # the link must be in the graph
         check_incidents(incidents, topology, cloud=scenario.cloud is not None)
     except P2pftlError as error:
         fix = error.fix

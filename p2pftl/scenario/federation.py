@@ -559,7 +559,7 @@ def build_federation(scenario: Scenario) -> Federation:
     scenario = drop_unused_settings(pin_pretrained_model(scenario))
     data = scenario.data
     cloud = scenario.cloud
-    topology = scenario.topology.build(scenario.seed)
+    topology = scenario.build_topology()
     scanners = {name: scenario.build_scanner(name) for name in topology.names}
     # List the data, and run the checks that depend on it.
     catalogue = list_scenario_samples(scenario, scanners)

@@ -70,6 +70,7 @@ from p2pftl.scenario.push_sum_shares import describe_unequal_shares, predict_sha
 from p2pftl.scenario.robustness import describe_robustness, has_mutual_partners
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.twin_section import locate_model_errors
+from p2pftl.topology.graph import NO_GRAPH
 from p2pftl.topology.layout import compute_positions
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.settings import ProtocolSettings
@@ -494,6 +495,14 @@ class Plan(Federation):
 
     def _describe_topology(self) -> TopologyInfo:
         topology = self.topology
+        notes = [
+            *self._note_duration(),
+            *self._note_late_incidents(),
+            *self._note_short_wait(),
+            *self._note_invisible_faults(),
+        ]
+        if topology.kind == NO_GRAPH:
+            return {"twins": len(topology.names), "notes": [*topology.notes, *notes]}
         rounds = 1 if topology.static else min(topology.period or SAMPLED_ROUNDS, SAMPLED_ROUNDS)
         # Imported here because it imports scipy, which would delay the start of Ray.
         from p2pftl.policies.spectrum import summarize_graph
@@ -505,14 +514,7 @@ class Plan(Federation):
             "mixing": get_policy_name(self.scenario.mixing),
             "static": topology.static,
             "directed": topology.directed,
-            "notes": [
-                *topology.notes,
-                *facts["notes"],
-                *self._note_duration(),
-                *self._note_late_incidents(),
-                *self._note_short_wait(),
-                *self._note_invisible_faults(),
-            ],
+            "notes": [*topology.notes, *facts["notes"], *notes],
         }
 
     def _describe_partners(self) -> TopologyInfo:

@@ -65,7 +65,7 @@ from p2pftl.scenario.sections import (
 )
 from p2pftl.scenario.source_task import SourceTask
 from p2pftl.scenario.twin_section import TwinSection, locate_model_errors
-from p2pftl.topology.graph import TopologyPolicy
+from p2pftl.topology.graph import Topology, TopologyPolicy
 from p2pftl.topology.incidents import Incident
 from p2pftl.topology.links import Link
 from p2pftl.topology.uplink import Uplinks
@@ -413,6 +413,16 @@ class Scenario:
     def sends_statistics_once(self) -> bool:
         """Whether twins share each patient's statistics once, instead of sharing models."""
         return self.exchange is not None and self.exchange.releases_once
+
+    def build_topology(self) -> Topology:
+        """Build the topology, which need not have edges unless the twins gossip.
+
+        Raises:
+            TopologyError: if no graph can be built with these settings
+        """
+        if self.uses_gossip:
+            return self.topology.build(self.seed)
+        return self.topology.build_without_partners(self.seed)
 
     def choose_pooling(self, classes: Sequence[str], *, has_bags: bool = True) -> Pooling | None:
         """Return how the task combines the predictions for images that are labelled together.

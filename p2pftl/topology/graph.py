@@ -24,6 +24,8 @@ Graph: TypeAlias = "nx.Graph[str]"
 Pair = tuple[str, str]
 
 CLOUD = "cloud"
+NO_GRAPH = ""
+"""The kind of a topology that only names the twins, because the method uses no edge."""
 MAX_TWINS = 10_000
 MAX_EDGES = 1_000_000
 CACHED_ROUNDS = 16
@@ -67,7 +69,7 @@ class Topology:
     """The communication graph between the twins of a run, which may change each round.
 
     Attributes:
-        kind: name of the topology policy
+        kind: name of the topology policy, or `NO_GRAPH`
         names: names of all twins, sorted
         graph_of_round: function that returns the graph of a round, with every twin as a node
         order: names in the order in which the policy arranged them
@@ -249,6 +251,13 @@ class TopologyPolicy(Component, ABC):
             TopologyError: if no graph can be built with these settings
         """
         ...
+
+    def build_without_partners(self, seed: int) -> Topology:
+        """Build the topology for a method that sends nothing between twins.
+
+        By default this is the whole topology, because its links can set the twins' uplinks.
+        """
+        return self.build(seed)
 
 
 class _PeersByName(Protocol):

@@ -6,11 +6,12 @@ from typing import Any
 
 import networkx as nx
 
-from p2pftl.topology.graph import Topology
+from p2pftl.topology.graph import NO_GRAPH, Topology
 
 Point = tuple[float, float]
 
 _CIRCULAR_KINDS = (
+    NO_GRAPH,
     "ring",
     "line",
     "complete",

@@ -37,6 +37,7 @@ from p2pftl.core.utils.rng import derive_seed
 from p2pftl.topology.conversion import convert_graph, name_twins
 from p2pftl.topology.generators import MAX_DRAWS, draw_graph, draw_named_graph
 from p2pftl.topology.graph import (
+    NO_GRAPH,
     Graph,
     Pair,
     Topology,
@@ -64,6 +65,9 @@ class _Sized(TopologyPolicy):
 
     twins: Twins = None
     names: Names = ()
+
+    def build_without_partners(self, seed: int) -> Topology:
+        return build_static_topology(NO_GRAPH, resolve_twin_names(self.twins, self.names), ())
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,10 @@ class PredictedCost(TypedDict):
 
 
 class TopologyInfo(TypedDict, total=False):
-    """The graph of the twins; see `p2pftl.policies.spectrum.summarize_graph`."""
+    """The graph of the twins; see `p2pftl.policies.spectrum.summarize_graph`.
+
+    It has only `twins` and `notes` if no graph was built, because the method uses no edge.
+    """
 
     kind: str
     twins: int

@@ -253,9 +253,7 @@ def _list_fold_settings(folds: str | None) -> list[Setting]:
 
 def _require_two_twins(selected: TwinSelection, row: Variant) -> None:
     """Raise E613 if leave-one-site-out validation is requested with only one twin selected."""
-    names = [
-        name for name in row.scenario.topology.build(row.scenario.seed).names if name in selected
-    ]
+    names = [name for name in row.scenario.build_topology().names if name in selected]
     if len(names) == 1:
         problem = f"only {names[0]} is selected, so no model would be tested at its site"
         fix = "select two or more honest twins, or use a number of folds"
@@ -514,7 +512,7 @@ def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSe
     else:
         return ALL_TWINS
     names = tuple(dict.fromkeys(part.strip() for part in text.split(",")))
-    known = rows[0].scenario.topology.build(rows[0].scenario.seed).names
+    known = rows[0].scenario.build_topology().names
     for name in names:
         if name not in attackers:
             _require_known_name(name, option, known, "twin")

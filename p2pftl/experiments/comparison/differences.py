@@ -63,7 +63,7 @@ def note_equivalent_variants(rows: Sequence[Variant]) -> list[Variant]:
         scenario = row.scenario
         settings = _list_settings(row, without=list_ignored_keys(scenario))
         if not scenario.uses_gossip:
-            settings["topology"] = list(scenario.topology.build(scenario.seed).names)
+            settings["topology"] = list(scenario.build_topology().names)
         first = seen.setdefault(dump_yaml(settings), row.name)
         note = f"differs from {first} only in settings that its method does not use"
         noted.append(row if first == row.name else replace(row, notes=(*row.notes, note)))

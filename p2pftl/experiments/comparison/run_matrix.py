@@ -416,7 +416,7 @@ def _parse_seed_list(text: str) -> list[int]:
 def count_folds(rows: Sequence[Variant]) -> int:
     """Return the number of cross-validation folds, or raise E613 if the variants disagree."""
     counts = {
-        len(one.topology.build(one.seed).names) if one.data.folds == "sites" else one.data.folds
+        len(one.build_topology().names) if one.data.folds == "sites" else one.data.folds
         for one in (row.scenario for row in rows)
     }
     if len(counts) > 1:

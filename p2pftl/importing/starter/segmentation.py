@@ -92,7 +92,7 @@ def derive_settings(
         # All cases are read, because faulty cases and near copies affect the split.
         catalogue = _list_samples(scenario, originals, {})
         scenario = add_twins(catalogue)
-        twins = scenario.topology.build(scenario.seed).names
+        twins = scenario.build_topology().names
         scanners = {name: scenario.build_scanner(name) for name in twins}
         training = _select_training_samples(scenario, catalogue, scanners)
         sampled = sample_evenly(training, SAMPLED_PICTURES if source.pictures else SAMPLED_VOLUMES)

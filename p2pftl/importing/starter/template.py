@@ -220,7 +220,7 @@ def _divide(
     """Return each twin's samples and "", or else {} and what the user must do first."""
     if todo := _ask_for_patients(patients):
         return {}, todo
-    scanners = {n: scenario.build_scanner(n) for n in scenario.topology.build(scenario.seed).names}
+    scanners = {n: scenario.build_scanner(n) for n in scenario.build_topology().names}
     try:
         scenario.task.check_data(catalogue)
         return divide_among_twins(scenario, catalogue, scanners), ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from p2pftl.core.events.facts import SourceTaskInfo
+from p2pftl.core.events.facts import CloudInfo, SourceTaskInfo
 from p2pftl.core.utils.terminal_text import pluralize
 from p2pftl.learning.tasks.interfaces import join_names
 from p2pftl.reporting.report.headline_text import (
@@ -238,6 +238,9 @@ def _describe_exchange(state: RunState) -> str:
     rounds = format_count(state.rounds, "round")
     if not facts.exchange:
         return f"Nothing was exchanged: every twin trained only locally for {rounds}."
+    if facts.cloud and facts.policies.get("partners") == "none":
+        words = f"They trained for {rounds}, and learnt from each other only through"
+        return f"{words} {_describe_cloud(state, facts.cloud)}"
     topology = str(facts.topology.get("kind") or "given").replace("_", " ")
     partners = _PARTNER_PHRASES.get(
         str(facts.policies.get("partners")), "partners among the neighbours"
@@ -255,9 +258,14 @@ def _describe_exchange(state: RunState) -> str:
     )
     if not facts.cloud:
         return words + "."
-    every = facts.cloud.get("every") or 1
+    return f"{words}, and {_describe_cloud(state, facts.cloud)}"
+
+
+def _describe_cloud(state: RunState, cloud: CloudInfo) -> str:
+    every = cloud.get("every") or 1
     period = f"{every} rounds" if every > 1 else "round"
-    words += f", and a cloud ({facts.cloud.get('use')}) that averages all of them every {period}."
+    twins = f"a sample of {cloud['sampled']}" if "sampled" in cloud else "all"
+    words = f"a cloud ({cloud.get('use')}) that averages {twins} of them every {period}."
     return words + _describe_cloud_groups(state.cloud_groups)
 
 

@@ -49,7 +49,7 @@ class SecureAggregation(Component):
         import networkx as nx
 
         try:
-            topology = scenario.topology.build(scenario.seed)
+            topology = scenario.build_topology()
         except TopologyError:  # reported where the run builds it
             return
         reachable = len(topology.names)

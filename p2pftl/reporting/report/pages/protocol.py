@@ -123,6 +123,8 @@ def tabulate_secure_aggregation(run: RunRecord) -> Table:
 def tabulate_graph(run: RunRecord) -> Table:
     """Tabulate statistics of the topology, such as its diameter and spectral gap."""
     graph = run.facts.topology
+    if "kind" not in graph:
+        return Table([], [])
     known = graph.get("degree_min"), graph.get("degree_mean"), graph.get("degree_max")
     degrees = [f"{degree:g}" for degree in known if degree is not None]
     changes = "" if graph.get("static", True) else ", changes each round"

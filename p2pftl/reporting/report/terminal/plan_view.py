@@ -198,6 +198,8 @@ def _list_overview(
 
 
 def _describe_graph(graph: TopologyInfo) -> str:
+    if "kind" not in graph:
+        return f"{format_count(graph['twins'], 'twin')}; the method uses no edge between them"
     kind = graph["kind"].replace("_", " ") + ("" if graph["static"] else ", new every round")
     edges = format_count(graph["edges"], "one-way edge" if graph.get("directed") else "edge")
     reach = "disconnected" if graph["diameter"] is None else f"diameter {graph['diameter']}"
