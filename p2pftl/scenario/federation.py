@@ -15,7 +15,7 @@ from p2pftl.core.events.facts import SourceTaskInfo
 from p2pftl.core.findings import Finding
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.core.utils.resources import Gpu
-from p2pftl.core.utils.rng import derive_seed
+from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import Rows, Unit, group_rows
 from p2pftl.data.cohort import Catalogue, Cohort, ProgressCallback, Sample, Shard
@@ -36,6 +36,7 @@ from p2pftl.learning.distillation.extension import extend_transfer, has_extra_pa
 from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.thresholds import DEFAULT_THRESHOLD, ThresholdRule, find_positive_class
 from p2pftl.learning.transfer import Transfer
+from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.policies.attacks.script import check_backdoor_target
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import check_devices
@@ -66,6 +67,7 @@ from p2pftl.twin.settings import ProtocolSettings
 
 POOLED_TWIN = "pool"
 SAMPLED_ROUNDS = 16
+PANEL_SIZE = 16  # twins behind the test curves of a larger federation
 # Maximum number of images from which a task derives its settings.
 MAX_EXAMPLES = 1000
 MAX_SYNTHETIC_EXAMPLES = 32  # lower, because synthetic images must be rendered first
@@ -297,6 +299,7 @@ class Federation:
             round_seconds=scenario.live.round_seconds,
             max_samples={name: studies * len(shard.train) for name, shard in self.shards.items()},
             sampling=sampling,
+            panel=self._draw_panel(),
             threads=scenario.compute.threads,
             absent_rounds=self.simulated_network.list_absent_rounds(),
             cloud_overrules_gossip=bool(
@@ -314,6 +317,18 @@ class Federation:
             {name: find_round_partners(topology, settings, name, k)[0] for name in topology.names}
             for k in range(rounds)
         ]
+
+    def _draw_panel(self) -> frozenset[str] | None:
+        """Draw the twins that are tested before the last round, or return None for all.
+
+        The common test set grows with the twins, so testing them all grows with their square.
+        """
+        has_own_tests = self.catalogue.classes_by_twin or self.scenario.runs_at_live_site
+        if has_own_tests or len(self.topology.names) <= PANEL_SIZE:
+            return None
+        honest = sorted({*self.topology.names} - {*list_attackers(self.scenario.attacks)})
+        order = make_generator(self.scenario.seed, "panel").permutation(honest)
+        return frozenset(order[:PANEL_SIZE].tolist())
 
     def _plan_sampling(self) -> ClientSampling | None:
         """Return the server's sampling of twins, or None if all take part.

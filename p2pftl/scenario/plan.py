@@ -236,6 +236,8 @@ class Plan(Federation):
         timing: StoredPlanInfo = {"duration": scenario.duration} if scenario.duration else {}
         if round_incidents := self.simulated_network.describe_round_incidents():
             timing["round_incidents"] = round_incidents
+        if panel := self.settings.panel:
+            timing["panel"] = sorted(panel)
         if self.deadline_warnings:
             timing["deadline_warnings"] = self.deadline_warnings
         return {

@@ -157,8 +157,9 @@ def score_twin_model(
     vector: Vector,
     data: CurrentData,
     settings: ProtocolSettings,
+    splits: Sequence[str],
 ) -> Iterator[Event]:
-    """Score a twin's model on its own validation studies, then on the test images.
+    """Score a twin's model on its own "validation" studies, or on the "test" images, or on both.
 
     The scores on the test images of all sites also hold the metrics of the other test sets.
 
@@ -171,7 +172,7 @@ def score_twin_model(
         with use_threads(settings.threads):
             return task.score(vector, split, data, round)
 
-    for split in ("validation", "test"):
+    for split in splits:
         metrics = drop_non_finite_scores(score(split))
         predictions = metrics.pop("answers", None)
         known = {"own": metrics.pop("own_test", None)}

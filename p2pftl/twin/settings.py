@@ -77,6 +77,7 @@ class ProtocolSettings:
             as in a simulation.
         shares_test_scores: whether the twin's test patients take part in `privacy.evaluate`
         threads: number of threads for training and scoring
+        panel: the only twins that are tested before the last round, or None for all
     """
 
     run: str
@@ -115,6 +116,7 @@ class ProtocolSettings:
     shares_test_scores: bool = True
     has_strict_filter: bool = False
     threads: int = 1
+    panel: frozenset[str] | None = None
 
     def is_absent(self, twin: str, round: int) -> bool:
         """Return whether the scenario makes a twin sit out `round`."""
@@ -131,6 +133,18 @@ class ProtocolSettings:
     def ends_cycle(self, round: int) -> bool:
         """Return whether `round` is the last round of the run or of a cycle."""
         return round + 1 >= self.rounds or (self.cycle > 0 and (round + 1) % self.cycle == 0)
+
+    def list_scored_splits(self, twin: str, round: int) -> tuple[str, ...]:
+        """Return the splits on which a twin scores its model after `round`."""
+        if self.ends_cycle(round):
+            return "validation", "test"
+        if (round + 1) % self.evaluate:
+            return ()
+        return ("validation", "test") if self.is_in_panel(twin) else ("validation",)
+
+    def is_in_panel(self, twin: str) -> bool:
+        """Return whether a twin is tested in every evaluation."""
+        return self.panel is None or twin in self.panel
 
     def can_have_samples(self, twin: str, samples: int) -> bool:
         """Return whether the sample count claimed by `twin` is within its known maximum.

@@ -260,7 +260,7 @@ class Twin:
             case io.TimeUp():
                 self._end_in_mid_run(now)
             case io.Stop():
-                self._retire(now)
+                self._leave(now)
         while self._own_receipts:
             self._confirm(now, self._own_receipts.pop(0))
         outputs = self._outputs
@@ -650,9 +650,10 @@ class Twin:
         if problem:
             self.emit(events.MergeRejected(t=t, twin=self.name, round=round, reason=problem))
 
-    def _score_model(self, t: float, round: int) -> None:
+    def _score_model(self, t: float, round: int, splits: tuple[str, ...]) -> None:
+        vector = self.scored_model.vector
         for event in score_twin_model(
-            self.name, t, round, self.task, self.scored_model.vector, self.get_data(), self.settings
+            self.name, t, round, self.task, vector, self.get_data(), self.settings, splits
         ):
             if isinstance(event, events.Scored) and event.split == "validation":
                 images = count_scored_images(event.metrics, self.description.get("validation", 0))
@@ -700,7 +701,14 @@ class Twin:
         self.exchange.conclude(t)
         if self.completed:
             self._finish_model(t, last)
-        self._score_model(t, last)
+        self._score_model(t, last, ("validation", "test"))
+        self._retire(t)
+
+    def _leave(self, t: float) -> None:
+        """Retire before the end. Outside the panel, this is the twin's only chance of a test."""
+        is_untested = 0 < self.completed < self.settings.rounds
+        if is_untested and not self.settings.is_in_panel(self.name):
+            self._score_model(t, self.completed - 1, ("test",))
         self._retire(t)
 
     def _retire(self, t: float) -> None:
@@ -879,8 +887,8 @@ class Twin:
         self.absence.finish_round(received, is_left_out=is_left_out)
         self._finish_model(t, current.number)
         done = current.number + 1
-        if self.settings.ends_cycle(current.number) or done % self.settings.evaluate == 0:
-            self._score_model(t, current.number)
+        if splits := self.settings.list_scored_splits(self.name, current.number):
+            self._score_model(t, current.number, splits)
         self.emit(
             events.RoundDone(
                 t=t,

@@ -257,6 +257,7 @@ class StoredPlanInfo(TypedDict, total=False):
     data: DatasetInfo
     exchange: bool
     duration: float
+    panel: Sequence[str]
     unequal_shares: str
     loss_limit: LossLimit
     source: SourceTaskInfo

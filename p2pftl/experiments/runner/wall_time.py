@@ -103,9 +103,9 @@ def _sum_twin_seconds(
     training = defaultdict[str, float](float)
     evaluation = defaultdict[str, float](float)
     scenarios = {name: plan.scenario.for_twin(name) for name in plan.shards}
+    left_out = plan.left_out_samples
     for round in range(plan.scenario.rounds):
         training_plan = plan.transfer.plan(round, plan.layout)
-        is_scored = (round + 1) % plan.settings.evaluate == 0 or round == plan.last_round
         for name, shard in plan.shards.items():
             cost = costs[name][round]
             if name not in plan.held_out_twins:
@@ -114,10 +114,9 @@ def _sum_twin_seconds(
                 if own.public_predictions:
                     images = count_processed_images(own, training_plan, len(shard.train))
                 training[name] += cost.training.predict_seconds(images)
-            if is_scored:
-                sizes = map(
-                    len, filter(None, (shard.validation, shard.test, plan.left_out_samples))
-                )
+            sets = {"validation": [shard.validation], "test": [shard.test, left_out]}
+            for split in plan.settings.list_scored_splits(name, round):
+                sizes = map(len, filter(None, sets[split]))
                 evaluation[name] += sum(map(cost.evaluation.predict_seconds, sizes))
     return training, evaluation
 

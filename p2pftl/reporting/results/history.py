@@ -116,7 +116,7 @@ class RunHistory:
 
     Attributes:
         scores: split -> twin -> values of the headline metric
-        test_scores: key of a metric -> twin -> its values on the test set
+        test_scores: key of a metric -> twin -> its values on the test set, only for the panel
         attacker_scores: like `test_scores`, for scripted attackers, which all other curves exclude
         predictions: twin -> test predictions of its final model, if they were recorded
         losses: twin -> training losses
@@ -251,6 +251,8 @@ class RunHistory:
     def _add_score(self, event: events.Scored) -> None:
         if self.last_state.get_participant(event.twin).is_remote:  # tested on other patients
             return
+        if event.split == "test" and not self.last_state.facts.is_in_panel(event.twin):
+            return  # a curve would jump where the other twins join it
         number = self.last_state.round_number(event.round)
         value = event.metrics.get(self.last_state.headline_metric.key)
         is_honest = event.twin not in self.last_state.attackers

@@ -69,6 +69,7 @@ class PlanInfo:
         policies: interface -> name of the policy
         exchange: False in the local-only baseline
         duration: virtual seconds after which the run ends even if rounds are left
+        panel: the only twins that are tested before the last round; empty if all are
         unequal_shares: a note if push-sum cannot give all twins the same weight
         attacks: scripted attacker -> names of its attacks
         robustness: the sentences `tolerates`, `warnings` and `stranded`
@@ -89,6 +90,7 @@ class PlanInfo:
     data: DatasetInfo = field(default_factory=DatasetInfo)
     exchange: bool = True
     duration: float | None = None
+    panel: Sequence[str] = ()
     unequal_shares: str = ""
     loss_limit: LossLimit | None = None
     source: SourceTaskInfo = field(default_factory=SourceTaskInfo)
@@ -114,6 +116,16 @@ class PlanInfo:
         """Whether the twins average models by gossip, so that the mixing weights matter."""
         is_exact = self.policies.get("exchange") in ("records", "tree")
         return self.has_partners and self.policies.get("partners") != "none" and not is_exact
+
+    def is_in_panel(self, twin: str) -> bool:
+        """Return whether a twin's test scores are part of the curves."""
+        return not self.panel or twin in self.panel
+
+    def describe_panel(self) -> str:
+        """Say which twins the test curves show, or return "" if they show all."""
+        if not self.panel:
+            return ""
+        return f"a random panel of {len(self.panel)} of the {len(self.twins)} twins"
 
     def count_held_out_patients(self) -> int:
         """Count the patients on whom no twin trains or validates."""

@@ -122,14 +122,17 @@ def _list_curves(run: RunRecord) -> Charts:
     clock = run.state.time_axis_label
     marks = [(span.start, span.number) for span in spans]
     no_transfer = run.no_transfer or RunHistory()
+    panel = f", for {run.facts.describe_panel()}" if run.facts.panel else ""
     for name, title, own, baseline in curves:
+        whose = panel if name in history.test_scores else ""
         if by_round := aggregate_by_round(own):
             lines = _extract_lines(own, "round"), aggregate_by_round(baseline)
             bands = aggregate_by_round(no_transfer.test_scores.get(name, {}))
-            yield name, f"{title} by round", CurveChart(title, "round", by_round, *lines, (), bands)
+            chart = CurveChart(title, "round", by_round, *lines, (), bands)
+            yield name, f"{title} by round{whose}", chart
             lines = _extract_lines(own, "t"), aggregate_by_time(baseline)
             chart = CurveChart(title, f"{clock}, s", aggregate_by_time(own), *lines, marks)
-            yield f"{name}_by_time", f"{title} by {clock}", chart
+            yield f"{name}_by_time", f"{title} by {clock}{whose}", chart
     # Only the headline metric is also plotted against the bytes sent.
     split = "test" if history.scores["test"] else "validation"
     bands = aggregate_by_bytes(aggregate_by_time(history.scores[split]), history.bytes_over_time)
@@ -139,7 +142,8 @@ def _list_curves(run: RunRecord) -> Charts:
         level = [replace(band, x=x) for band in last for x in (bands[0].x, bands[-1].x)]
         label = "MB sent by this site" if run.site else "MB sent by all together"
         chart = CurveChart(f"{split.capitalize()} {lead.title}", label, bands, {}, level)
-        yield f"{lead.key}_by_bytes", f"Mean {split} {lead.title} against bytes sent", chart
+        whose = panel if split == "test" else ""
+        yield f"{lead.key}_by_bytes", f"Mean {split} {lead.title} against bytes sent{whose}", chart
 
 
 def _extract_lines(curves: Curves, axis: str) -> dict[str, list[tuple[float, float]]]:

@@ -141,6 +141,8 @@ def _list_overview(
         cases = format_count(facts.data["cases"], facts.unit)
         yield "labels", f"of {cases}; each is judged by {facts.data['pooling']}"
     yield "tests", format_test_sets(facts.data)
+    if facts.panel:
+        yield "test curves", f"{facts.describe_panel()}; all are tested after the last round"
     if confounding := assess_site_confounding(facts.data.get("site_labels", {})):
         yield "sites", confounding.describe("is measured by the run")
     if "backbone" in facts.model:
