@@ -57,13 +57,14 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> PredictedCo
     if cloud:
         uploads = exchanges // cloud.every
         upload_size, _ = measure_message_size(federation, layout, "upload")
-        round_trip = predict_cloud_round_trip(federation, upload_size, header_size)
-        # A twin that is not sampled sends only a header, but receives the model.
-        replies = uploads * len(federation.topology.names)
+        # A twin that is awake but not sampled sends only a header, and receives the model.
+        replies, calls = _count_cloud_messages(federation, uploads)
+        receivers = round(replies / uploads) if uploads else None
+        round_trip = predict_cloud_round_trip(federation, upload_size, header_size, receivers)
         models = uploads * sampling.count if sampling else replies
         payload_size = upload_size - header_size
-        messages += 2 * replies
-        size += 2 * replies * header_size + (models + replies) * payload_size
+        messages += 2 * replies + calls
+        size += (2 * replies + calls) * header_size + (models + replies) * payload_size
         if secure:  # an offer and a roster come first, and masked values have 64 bits
             messages += 2 * models
             size += models * (2 * header_size + payload_size)
@@ -78,6 +79,22 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> PredictedCo
         "header_bytes": header_size,
         "messages": round(messages),
     }
+
+
+def _count_cloud_messages(federation: Federation, uploads: int) -> tuple[int, int]:
+    """Count the cloud's replies to `uploads` rounds of uploads, and its calls to sleeping twins."""
+    settings = federation.settings
+    if not settings.unsampled_sleep:
+        return uploads * len(settings.everyone), 0
+    replies = 0
+    calls = 0
+    before = settings.twins  # the first round needs no call
+    for upload in range(uploads):
+        awake = settings.find_awake_twins(upload * settings.rounds_per_upload)
+        replies += len(awake)
+        calls += len(awake - before)
+        before = awake
+    return replies, calls
 
 
 def count_sent_values(federation: Federation, layout: ParameterLayout, round: int) -> int:
@@ -162,19 +179,22 @@ def choose_route(federation: Federation) -> ExchangePolicy:
     return SpanningTree() if scenario.secure_aggregation else scenario.exchange
 
 
-def predict_cloud_round_trip(federation: Federation, size: int, small_size: int) -> float:
+def predict_cloud_round_trip(
+    federation: Federation, size: int, small_size: int, receivers: int | None = None
+) -> float:
     """Predict the virtual seconds from the slowest upload to the last of the cloud's replies.
 
     Args:
         size: bytes of a message with a model
         small_size: bytes of a message without one
+        receivers: number of twins that get a reply, or None for all
     """
     network = federation.simulated_network
     names = federation.topology.names
 
     def predict(up: int, down: int) -> float:
         upload = max(network.predict_arrivals(name, [CLOUD], up)[CLOUD] for name in names)
-        return upload + max(network.predict_arrivals(CLOUD, names, down).values())
+        return upload + max(network.predict_arrivals(CLOUD, names[:receivers], down).values())
 
     if federation.scenario.secure_aggregation:  # offer and roster, then values of 64 bits
         return predict(small_size, small_size) + predict(2 * size, size)

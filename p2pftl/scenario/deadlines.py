@@ -70,6 +70,8 @@ class DeadlinePlanner:
                 wait=scenario.cloud.wait or _add_margin(needed, settings.cloud.wait),
             )
             settings = replace(settings, cloud=cloud, cloud_round_time=self._bound_cloud_round())
+        if self._can_unsampled_sleep():
+            settings = replace(settings, unsampled_sleep=True, panel=None)
         return replace(settings, skips_rounds=self._can_fall_behind())
 
     def list_warnings(self) -> list[str]:
@@ -91,6 +93,22 @@ class DeadlinePlanner:
     def _can_fall_behind(self) -> bool:
         """Return whether failures or short timeouts could make a twin miss training rounds."""
         return self._has_faults or bool(self._find_tight_deadlines())
+
+    def _can_unsampled_sleep(self) -> bool:
+        """Return whether the models stay the same if unsampled twins sleep until a call."""
+        federation = self.federation
+        scenario = federation.scenario
+        if federation.settings.sampling is None or not scenario.pace.lockstep:
+            return False
+        cloud_link = federation.simulated_network.link(federation.topology.names[0], CLOUD)
+        can_miss_call = self._can_fall_behind() or cloud_link.loss
+        can_end_early = scenario.stop or scenario.duration
+        follows_clock = scenario.device or scenario.arrivals or scenario.live.round_seconds
+        # A twin takes only the layers that it shares when it wakes.
+        shared = {
+            federation.transfer.plan(one, self.layout).shared for one in self._distinct_rounds
+        }
+        return not (can_miss_call or can_end_early or follows_clock or len(shared) > 1)
 
     @property
     def _has_faults(self) -> bool:

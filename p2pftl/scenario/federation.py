@@ -63,11 +63,10 @@ from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.timeline import locate_incidents
 from p2pftl.twin.client_sampling import ClientSampling, count_sampled_twins
 from p2pftl.twin.messaging import find_round_partners
-from p2pftl.twin.settings import ProtocolSettings
+from p2pftl.twin.settings import PANEL_SIZE, ProtocolSettings
 
 POOLED_TWIN = "pool"
 SAMPLED_ROUNDS = 16
-PANEL_SIZE = 16  # twins behind the test curves of a larger federation
 # Maximum number of images from which a task derives its settings.
 MAX_EXAMPLES = 1000
 MAX_SYNTHETIC_EXAMPLES = 32  # lower, because synthetic images must be rendered first

@@ -493,6 +493,7 @@ class Plan(Federation):
         }
         if sampling := self.settings.sampling:
             facts["sampled"] = sampling.count
+            facts["others_sleep"] = self.settings.unsampled_sleep
         return facts
 
     def _describe_topology(self) -> TopologyInfo:

@@ -94,7 +94,8 @@ class CloudSection(Component):
             (at least 30 s), and a live run waits 30 s
         links: the links between the cloud and the twins, or null to use the top-level `links`
         fraction: fraction of the twins that is sampled at random for each upload, rounded to at
-            least one twin. Only these train and send a model. All twins receive the new model
+            least one twin. Only these train and send a model. The others sleep until they
+            need the model, unless the scenario has faults or can end early
     """
 
     coordinator: Coordinator

@@ -59,6 +59,10 @@ A twin that is offline, as in an outage in seconds, runs no rounds and so has no
 A twin that a scenario makes absent by round stays connected. It takes the last mean before its
 return, and so contributes again in exactly the scripted round.
 
+A twin that the cloud does not sample *sleeps*: it runs no rounds, and so has no role. The cloud
+calls it for the last mean before its turn, and for the last mean of the run. It `LISTENS` then. A
+sleeping twin cannot notice a lost call or a failed cloud, so with faults it listens in every round.
+
 `Attendance` holds a twin's knowledge, and `CloudAttendance` the cloud's.
 """
 
@@ -170,6 +174,29 @@ class AbsenceRule:
                 )
             )
 
+    def sleep_unless_needed(self) -> bool:
+        """Skip to the round of the cloud's last call. Return whether the twin sleeps instead."""
+        twin = self._twin
+        attendance = twin.attendance
+        if twin.settings.is_awake(twin.name, twin.completed):
+            return False
+        attendance.is_asleep = attendance.called_round < twin.completed
+        twin.completed = max(twin.completed, attendance.called_round)
+        return attendance.is_asleep
+
+    def record_call(self, round: int) -> bool:
+        """Record that the cloud awaits an upload in `round`. Return whether this wakes the twin."""
+        twin = self._twin
+        settings = twin.settings
+        attendance = twin.attendance
+        round = min(round, settings.rounds - settings.fine_tune - 1)
+        attendance.called_round = round - round % settings.rounds_per_upload
+        if not attendance.is_asleep:
+            return False
+        attendance.is_asleep = False
+        twin.completed = max(twin.completed, attendance.called_round)
+        return True
+
     def start_round(self, *, has_update: bool) -> None:
         """Choose the role before training, and record any rounds that the twin has skipped."""
         twin = self._twin
@@ -263,6 +290,7 @@ class AbsenceRule:
         """Fall behind after an outage, unless peers can refuse an outdated update by its round."""
         twin = self._twin
         twin.attendance.was_offline = True
+        twin.attendance.is_asleep = False
         twin.attendance.late_training = None
         if twin.settings.aggregator.requires_every_update or not twin.settings.pace.lockstep:
             self._fall_behind(ASYNCHRONOUS_TRIES)
@@ -466,6 +494,9 @@ class Attendance:
         cloud_reply: the message number of the last model that the twin took from the cloud
         cloud_misses: how often the twin has uploaded in vain since then
         late_training: the twin's last training, for as long as it may have to be sent again
+        called_round: the first round for which the cloud has last called the twin. The call can
+            overtake the reply after which the twin would sleep.
+        is_asleep: whether the twin waits for a call to start its next round
         first_unsent_round: the round after the last one for which the twin has sent a message
     """
 
@@ -475,6 +506,8 @@ class Attendance:
     cloud_reply: int = NO_REPLY
     cloud_misses: int = 0
     late_training: LateTraining | None = None
+    called_round: int = -1
+    is_asleep: bool = False
     first_unsent_round: int = 0
 
     @property

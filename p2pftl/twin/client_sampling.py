@@ -9,7 +9,7 @@ Reference for client sampling: McMahan et al. 2017, https://arxiv.org/abs/1602.0
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from p2pftl.core.utils.rng import make_generator
@@ -43,6 +43,14 @@ class ClientSampling:
     def draw_twins(self, round: int) -> frozenset[str]:
         """Return the names of the twins that train in `round`."""
         return _draw_sample(self, round // self.every)
+
+    def draw_subsample(self, round: int, count: int) -> frozenset[str]:
+        """Return up to `count` of the twins that train in `round`, chosen at random."""
+        return replace(self, count=min(count, self.count)).draw_twins(round)
+
+    def find_needed_twins(self, round: int) -> frozenset[str]:
+        """Return the twins that train in `round`, and those that need its mean to train next."""
+        return self.draw_twins(round) | self.draw_twins(round + self.every)
 
 
 @lru_cache(maxsize=16)

@@ -58,7 +58,7 @@ class Cloud:
     """Server that aggregates the twins' uploads and replies to each twin with a model.
 
     The cloud replies once all awaited twins have uploaded, or `deadline` seconds after the first
-    upload. A twin can send an empty upload just to get a reply, as it does when it is not sampled.
+    upload. A twin can send an empty upload just to get a reply, as it does before it is sampled.
     `p2pftl.twin.absence` explains which twins are awaited, and which uploads are averaged.
 
     A reply also states the twins' current round, so that in synchronous mode a twin that was
@@ -250,16 +250,21 @@ class Cloud:
     def _has_current_upload(self) -> bool:
         return any(self.attendance.is_current(update.header) for update in self.uploads.values())
 
-    def _find_missing_twins(self) -> Iterator[str]:
-        """Yield the members that have not uploaded, although they have rounds left."""
-        for name in self.settings.everyone:
-            if name not in self.uploads and self.keys.has_public_keys(name):
+    def _find_missing_twins(self, round: int) -> Iterator[str]:
+        """Yield the members that have not uploaded, but have rounds left and run `round`."""
+        for name in self.settings.find_awake_twins(round) - self.uploads.keys():
+            if self.keys.has_public_keys(name):
                 next_upload = self.latest_rounds.get(name, -1) + self.cloud_settings.every
                 if self.settings.has_exchange(next_upload):
                     yield name
 
+    @property
+    def _latest_round(self) -> int:
+        return max(self.latest_rounds.values(), default=0)
+
     def _close_round_if_complete(self, t: float) -> None:
-        if all(name in self.attendance.absent for name in self._find_missing_twins()):
+        missing = self._find_missing_twins(self._latest_round)
+        if all(name in self.attendance.absent for name in missing):
             self.close_round(t, self.completed)
 
     def check_message(self, update: ReceivedUpdate) -> None:
@@ -374,7 +379,8 @@ class Cloud:
             )
             reply = CoordinatorReply({}, self.memory)
         if reply.models:
-            for name in self.attendance.list_slow_twins(self.settings.twins - self.uploads.keys()):
+            missing = self.settings.find_awake_twins(self._latest_round) - self.uploads.keys()
+            for name in self.attendance.list_slow_twins(missing):
                 self.attendance.starts[name] = self._get_model(name)
             self._update_model(reply)
             merged = events.CloudMerged(
@@ -392,7 +398,8 @@ class Cloud:
         if reply.models:
             declined = (uploads.keys() - reply.models.keys()) | early.keys()
             self.send_models(t, reply.models, declined)
-        elif self._can_be_behind:  # twins that waited in vain would fall behind their neighbours
+        elif self._can_be_behind or self.settings.unsampled_sleep:
+            # Twins that waited in vain would fall behind their neighbours, or stay behind.
             self.send_models(t, {})
         self.finish_round(t)
         self.completed += 1
@@ -405,7 +412,7 @@ class Cloud:
         If they were answered now, their twins would stay ahead of the cloud for good. While a twin
         is missing they do not wait, because the next aggregation may last until its deadline.
         """
-        if not self._can_be_behind or any(self._find_missing_twins()):
+        if not self._can_be_behind or any(self._find_missing_twins(self._latest_round)):
             return {}
         next_round = self.merged_round + self.cloud_settings.every
         return {
@@ -446,7 +453,7 @@ class Cloud:
     def finish_round(self, t: float) -> None:
         """Forget the answered uploads, and call the missing twins to the next round."""
         number = self._find_current_round() + self.cloud_settings.every
-        for name in self._find_missing_twins():
+        for name in sorted(self._find_missing_twins(number)):
             header = self._build_header(t, name, "answer", (), hash_payload(NO_PAYLOAD))
             header = replace(header, round=min(number, self.settings.rounds - 1))
             call = self.endpoint.send(header, NO_PAYLOAD, self.cloud_settings.deadline)
@@ -470,6 +477,8 @@ class Cloud:
 
     def _find_current_round(self) -> int:
         """Return the round that the twins have reached. No single twin's claim can raise it."""
+        if self.settings.unsampled_sleep:  # most twins are in an old round, and none attacks
+            return self._latest_round
         proofs = self.endpoint.signer.proofs
         limit = proofs.highest_confirmed_round
         if len(self.settings.everyone) <= 2:  # there is no witness
@@ -505,7 +514,7 @@ class Cloud:
         is_known = np.isfinite(self.model)
         if self.task is None or not is_known.any():
             return {}
-        number = max(self.latest_rounds.values())
+        number = self._latest_round
         is_last = not self.settings.has_exchange(number + self.cloud_settings.every)
         is_last |= self.settings.duration is not None  # any aggregation may be the last one
         rounds_to_evaluation = -(number + 1) % self.settings.evaluate

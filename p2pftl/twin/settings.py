@@ -24,6 +24,8 @@ from p2pftl.twin.interfaces import (
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.transport.messages import CLOUD_SUM_KINDS, TREE_SUM_KINDS, MessageConstraints
 
+PANEL_SIZE = 16  # twins behind the test curves of a larger federation
+
 
 @dataclass(frozen=True)
 class CloudSettings:
@@ -78,6 +80,8 @@ class ProtocolSettings:
         shares_test_scores: whether the twin's test patients take part in `privacy.evaluate`
         threads: number of threads for training and scoring
         panel: the only twins that are tested before the last round, or None for all
+        unsampled_sleep: whether twins sleep while `sampling` does not need them; see
+            `p2pftl.twin.absence`. A part of each round's sample then replaces the panel.
     """
 
     run: str
@@ -117,6 +121,7 @@ class ProtocolSettings:
     has_strict_filter: bool = False
     threads: int = 1
     panel: frozenset[str] | None = None
+    unsampled_sleep: bool = False
 
     def is_absent(self, twin: str, round: int) -> bool:
         """Return whether the scenario makes a twin sit out `round`."""
@@ -138,13 +143,38 @@ class ProtocolSettings:
         """Return the splits on which a twin scores its model after `round`."""
         if self.ends_cycle(round):
             return "validation", "test"
-        if (round + 1) % self.evaluate:
+        if (round + 1) % self.evaluate or not self.is_awake(twin, round):
             return ()
-        return ("validation", "test") if self.is_in_panel(twin) else ("validation",)
+        return ("validation", "test") if self.is_in_panel(twin, round) else ("validation",)
 
-    def is_in_panel(self, twin: str) -> bool:
-        """Return whether a twin is tested in every evaluation."""
+    def is_in_panel(self, twin: str, round: int) -> bool:
+        """Return whether a twin is tested if there is an evaluation after `round`."""
+        if self.sampling and self.unsampled_sleep:
+            return twin in self.sampling.draw_subsample(round, PANEL_SIZE)
         return self.panel is None or twin in self.panel
+
+    def is_awake(self, twin: str, round: int) -> bool:
+        """Return whether a twin runs `round`, rather than sleeping through it."""
+        return twin in self.find_awake_twins(round)
+
+    def find_awake_twins(self, round: int) -> frozenset[str]:
+        """Return the twins that run `round`. All of them take the last mean."""
+        if self.sampling and self._has_sleepers(round):
+            return self.sampling.find_needed_twins(round)
+        return self.twins
+
+    def _has_sleepers(self, round: int) -> bool:
+        return self.unsampled_sleep and self.has_exchange(round + self.rounds_per_upload)
+
+    @property
+    def rounds_per_upload(self) -> int:
+        """The rounds between two uploads to the cloud, or 1 without a cloud."""
+        return self.cloud.every if self.cloud else 1
+
+    def depends_on_end(self, round: int) -> bool:
+        """Return whether a run with more rounds would go on differently from `round`."""
+        wakes_all = self.unsampled_sleep and not self._has_sleepers(round + self.rounds_per_upload)
+        return wakes_all or self.is_closing_round(round)
 
     def can_have_samples(self, twin: str, samples: int) -> bool:
         """Return whether the sample count claimed by `twin` is within its known maximum.

@@ -310,6 +310,8 @@ class Twin:
 
     def _start_round(self, t: float) -> None:
         """Start the next round and request local training, or retire if no round is left."""
+        if self.absence.sleep_unless_needed():
+            return
         self.attack_hooks.start_round(t)
         number = self._choose_next_round(t)
         if number >= self.settings.rounds and not self.exchange.needs_another_round:
@@ -530,7 +532,7 @@ class Twin:
         if update is None or self.exchange.receive(t, update):
             return
         if update.header.is_call:
-            self._follow_call(update)
+            self._follow_call(t, update)
         elif update.header.kind == "answer":
             self.get_round().cloud_reply = update
         else:
@@ -707,7 +709,7 @@ class Twin:
     def _leave(self, t: float) -> None:
         """Retire before the end. Outside the panel, this is the twin's only chance of a test."""
         is_untested = 0 < self.completed < self.settings.rounds
-        if is_untested and not self.settings.is_in_panel(self.name):
+        if is_untested and not self.settings.is_in_panel(self.name, self.completed - 1):
             self._score_model(t, self.completed - 1, ("test",))
         self._retire(t)
 
@@ -756,8 +758,10 @@ class Twin:
             self.emit(send)
         return number
 
-    def _follow_call(self, call: ReceivedUpdate) -> None:
-        """Stop waiting for the reply to a lost upload, because the cloud has moved on."""
+    def _follow_call(self, t: float, call: ReceivedUpdate) -> None:
+        """Wake up, or stop waiting for the reply to a lost upload, as the cloud has moved on."""
+        if self.absence.record_call(call.header.round):
+            self.emit(io.SetTimer(t, io.RoundDue()))
         current = self.current_round
         if current and current.is_upload_lost and current.number < call.header.round:
             current.cloud_reply = current.cloud_reply or call

@@ -57,6 +57,7 @@ class CloudInfo(TypedDict):
     every: int
     wait: float
     sampled: NotRequired[int]  # number of twins in each mean, if the server samples them
+    others_sleep: NotRequired[bool]  # whether the other twins get no model until they need one
 
 
 class IncidentInfo(TypedDict):

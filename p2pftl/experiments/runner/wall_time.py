@@ -108,7 +108,7 @@ def _sum_twin_seconds(
         training_plan = plan.transfer.plan(round, plan.layout)
         for name, shard in plan.shards.items():
             cost = costs[name][round]
-            if name not in plan.held_out_twins:
+            if name not in plan.held_out_twins and plan.settings.takes_part(name, round):
                 own = scenarios[name]
                 images = samples_seen(own.training, training_plan, len(shard.train))
                 if own.public_predictions:

@@ -416,6 +416,18 @@ def aggregate_by_time(curves: Curves, steps: int = 160) -> list[CurveBand]:
     return bands
 
 
+def aggregate_by_round_end(curves: Curves) -> list[CurveBand]:
+    """Return the mean and range of the curves at every round, placed at its last virtual time.
+
+    Unlike `aggregate_by_time`, this leaves out the old values of twins that sleep.
+    """
+    ends: dict[float, float] = {}
+    for points in curves.values():
+        for point in points:
+            ends[point.round] = max(point.t, ends.get(point.round, 0.0))
+    return [replace(band, x=ends[band.x]) for band in aggregate_by_round(curves)]
+
+
 def aggregate_by_bytes(
     bands: Sequence[CurveBand], bytes_over_time: Sequence[tuple[float, int]]
 ) -> list[CurveBand]:

@@ -201,7 +201,7 @@ class MissedRounds:
         # The log of a live site can begin in any round.
         first = next_round if self._facts.live is not None else 0
         skipped = range(self._closed_round.get(twin, first - 1) + 1, next_round)
-        if not skipped:
+        if not skipped or self._facts.has_sleepers:
             return
         has_gossip = self._facts.policies.get("partners") != "none"
         deadline = "pace.deadline" if has_gossip else "cloud.deadline"

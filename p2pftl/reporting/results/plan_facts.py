@@ -117,12 +117,19 @@ class PlanInfo:
         is_exact = self.policies.get("exchange") in ("records", "tree")
         return self.has_partners and self.policies.get("partners") != "none" and not is_exact
 
+    @property
+    def has_sleepers(self) -> bool:
+        """Whether twins sleep while they are not sampled, so that each round scores others."""
+        return bool(self.cloud and self.cloud.get("others_sleep"))
+
     def is_in_panel(self, twin: str) -> bool:
         """Return whether a twin's test scores are part of the curves."""
         return not self.panel or twin in self.panel
 
     def describe_panel(self) -> str:
         """Say which twins the test curves show, or return "" if they show all."""
+        if self.has_sleepers:
+            return "twins of each round's sample"
         if not self.panel:
             return ""
         return f"a random panel of {len(self.panel)} of the {len(self.twins)} twins"

@@ -31,6 +31,8 @@ from p2pftl.reporting.results.scanners.fleet import SCANNER_EVENT_TYPES, Scanner
 from p2pftl.reporting.results.secure_aggregation import SecureSumCounts
 from p2pftl.reporting.results.suspicion import SuspicionTracker
 from p2pftl.reporting.results.validation import (
+    Scores,
+    average_over_twins,
     describe_late_gain,
     diagnose_validation_scores,
 )
@@ -240,6 +242,7 @@ class RunState:
         self._validation: dict[int, dict[str, Mapping[str, Any]]] = {}  # by round and honest twin
         self._tests: dict[int, dict[str, Mapping[str, Any]]] = {}  # only the leading metric
         self.score_counts: Counter[str] = Counter()
+        self._latest_round = 0  # that any twin has finished, counted from 1
         self.notes: deque[StatusMessage] = deque(maxlen=64)
         self.note_count = 0
 
@@ -339,6 +342,8 @@ class RunState:
             return fmean(row.round for row in rows) / self.rounds if rows else 0.0
         if self.ran_to_end:
             return 1.0
+        if self.facts.has_sleepers:
+            return self._latest_round / self.rounds
         total = self.rounds * len(self.rows)
         return self.credited_rounds / total if total else 0.0
 
@@ -418,7 +423,10 @@ class RunState:
         if self.early_stop or self.records.last:  # more rounds do not change a closed-form head
             return ""
         lead = self.metrics.leading
-        curves = [("validation", self._validation, lead), ("test", self._tests, lead)]
+        tests: Mapping[int, Scores] = self._tests
+        if self.facts.has_sleepers and not lead.test:  # other twins, but the same patients
+            tests = average_over_twins(tests, lead.key)
+        curves = [("validation", self._validation, lead), ("test", tests, lead)]
         if self.facts.model.get("is_linear_probe") and "loss" in self.metrics.keys:
             curves.append(("validation", self._validation, self.metrics["loss"]))  # it is convex
         for split, history, metric in curves:
@@ -471,11 +479,11 @@ class RunState:
 
     def score_range(self, split: str) -> tuple[float, float, float] | None:
         """Return mean, lowest and highest of the honest twins' last scores on `split`."""
-        values = [
-            value
-            for row in self.honest_twin_statuses
-            if (value := row.last_score(split)) is not None
-        ]
+        rows = self.honest_twin_statuses
+        if self.facts.has_sleepers:  # their scores are those of old models
+            latest = max((row.scored_after.get(split, 0) for row in rows), default=0)
+            rows = [row for row in rows if row.scored_after.get(split) == latest]
+        values = [value for row in rows if (value := row.last_score(split)) is not None]
         return (fmean(values), min(values), max(values)) if values else None
 
     def find_outdated_score_round(self) -> int | None:
@@ -710,6 +718,7 @@ class RunState:
         row = self.get_participant(event.twin)
         self.first_round = min(self.first_round, event.round)
         row.round = max(row.round, self.round_number(event.round))
+        self._latest_round = max(self._latest_round, row.round)
         self.has_merged |= event.heard > 0  # a custom exchange may report no weights
         self.lags.finish_round(event, ROLES[Cause(row.role_cause)])
         self.fleet.save_totals(event.twin, event.round + 1)

@@ -117,6 +117,15 @@ def describe_late_gain(history: Mapping[int, Scores], metric: Metric) -> str:
     return f"{metric.title} went from {best:.3g} to {means[last]:.3g} in the last {rounds}"
 
 
+def average_over_twins(history: Mapping[int, Scores], key: str) -> dict[int, Scores]:
+    """Return the mean of a metric in each round, as if one twin had scored it."""
+    means: dict[int, Scores] = {}
+    for round, scores in history.items():
+        if values := [own[key] for own in scores.values() if own.get(key) is not None]:
+            means[round] = {"mean": {key: fmean(values)}}
+    return means
+
+
 def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]], patients: float) -> str:
     """Return the verdict on a classifier's validation scores, or "" if they are sound."""
     *earlier, last = (

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import p2pftl
-from p2pftl.scenario.federation import PANEL_SIZE
+from p2pftl.twin.settings import PANEL_SIZE
 
 ROUNDS = 3
 RING = {"method": "gossip", "topology": {"use": "ring"}}
@@ -89,3 +89,17 @@ def test_panel_holds_no_attacker() -> None:
     attacks = [{"use": "sign_flip", "twins": attackers}]
     run, _ = run_sites(20, **RING, attacks=attacks, rounds=2)
     assert list_tested_twins(run)[0] == {*run.twins} - {*attackers}
+
+
+def test_sampled_run_validates_and_sends_for_the_sample_and_tests_each_mean_once() -> None:
+    sites = 30
+    run, scored = run_sites(sites, method="fedavg", cloud={"fraction": 0.1}, rounds=5)
+    assert scored[2] <= 2 * 3 + 2 * sites + 2 * 3
+    assert [*map(len, list_tested_twins(run))] == [3, 3, 3, 3, sites]
+    assert len({twin["model"] for twin in run.summary["twins"].values()}) == 1
+    assert run.summary["status"] == "done"
+    assert run.summary["missed_rounds"] == {}
+    by_round, by_bytes = (run.figures[name].chart.bands for name in ("size", "size_by_bytes"))
+    assert [band.mean for band in by_bytes] == [band.mean for band in by_round]
+    sent = [band.x for band in by_bytes]
+    assert sent[-1] - sent[-2] > 3 * (sent[2] - sent[1])

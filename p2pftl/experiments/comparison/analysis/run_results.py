@@ -364,7 +364,8 @@ def list_metrics_for_tables(measured: MetricSet) -> MetricSet:
 def _average_evaluations(curves: Curves, history: RunHistory) -> list[RoundScore]:
     """Return the mean over the twins for each round in which at least half of them were scored.
 
-    If a round was repeated after a restart, its last result counts.
+    Where twins sleep, each round's sample stands for all. If a round was repeated after a restart,
+    its last result counts.
     """
     rounds: dict[int, dict[str, CurvePoint]] = defaultdict(dict)
     for twin, points in curves.items():
@@ -373,7 +374,7 @@ def _average_evaluations(curves: Curves, history: RunHistory) -> list[RoundScore
     total_steps = [0, *accumulate(training.steps for training in history.trainings)]
     evaluations = []
     for number, scored in sorted(rounds.items()):
-        if 2 * len(scored) < len(curves):
+        if 2 * len(scored) < len(curves) and not history.last_state.facts.has_sleepers:
             continue
         # Costs are accumulated up to the time at which the round's last twin was scored.
         t = max(point.t for point in scored.values())

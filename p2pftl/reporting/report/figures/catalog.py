@@ -24,6 +24,7 @@ from p2pftl.reporting.results.history import (
     RunHistory,
     aggregate_by_bytes,
     aggregate_by_round,
+    aggregate_by_round_end,
     aggregate_by_time,
 )
 from p2pftl.reporting.results.sites import describe_pooled_twins
@@ -122,7 +123,9 @@ def _list_curves(run: RunRecord) -> Charts:
     clock = run.state.time_axis_label
     marks = [(span.start, span.number) for span in spans]
     no_transfer = run.no_transfer or RunHistory()
-    panel = f", for {run.facts.describe_panel()}" if run.facts.panel else ""
+    tested = run.facts.describe_panel()
+    panel = f", for {tested}" if tested else ""
+    by_time = aggregate_by_round_end if run.facts.has_sleepers else aggregate_by_time
     for name, title, own, baseline in curves:
         whose = panel if name in history.test_scores else ""
         if by_round := aggregate_by_round(own):
@@ -131,11 +134,11 @@ def _list_curves(run: RunRecord) -> Charts:
             chart = CurveChart(title, "round", by_round, *lines, (), bands)
             yield name, f"{title} by round{whose}", chart
             lines = _extract_lines(own, "t"), aggregate_by_time(baseline)
-            chart = CurveChart(title, f"{clock}, s", aggregate_by_time(own), *lines, marks)
+            chart = CurveChart(title, f"{clock}, s", by_time(own), *lines, marks)
             yield f"{name}_by_time", f"{title} by {clock}{whose}", chart
     # Only the headline metric is also plotted against the bytes sent.
     split = "test" if history.scores["test"] else "validation"
-    bands = aggregate_by_bytes(aggregate_by_time(history.scores[split]), history.bytes_over_time)
+    bands = aggregate_by_bytes(by_time(history.scores[split]), history.bytes_over_time)
     if bands and history.bytes_over_time:
         # the local-only baseline sends nothing, so its last score is a horizontal line
         last = aggregate_by_time(local.scores[split])[-1:]

@@ -141,8 +141,8 @@ def _list_overview(
         cases = format_count(facts.data["cases"], facts.unit)
         yield "labels", f"of {cases}; each is judged by {facts.data['pooling']}"
     yield "tests", format_test_sets(facts.data)
-    if facts.panel:
-        yield "test curves", f"{facts.describe_panel()}; all are tested after the last round"
+    if panel := facts.describe_panel():
+        yield "test curves", f"{panel}; all are tested after the last round"
     if confounding := assess_site_confounding(facts.data.get("site_labels", {})):
         yield "sites", confounding.describe("is measured by the run")
     if "backbone" in facts.model:
@@ -168,7 +168,9 @@ def _list_overview(
         every = "round" if cloud["every"] == 1 else f"{cloud['every']} rounds"
         yield "cloud", f"{cloud['use']}, every {every}, twins wait {cloud['wait']:g} s"
         if "sampled" in cloud:
-            yield "sampling", f"{cloud['sampled']} of {len(facts.twins)} twins train in each round"
+            trained = f"{cloud['sampled']} of {len(facts.twins)} twins train in each round"
+            others = "sleep" if facts.has_sleepers else "receive every model, which is traffic"
+            yield "sampling", f"{trained}; the others {others}"
     yield "security", security
     if facts.attacks:
         lines = [*facts.attack_script, "mean scores are those of the other twins"]
