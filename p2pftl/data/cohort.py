@@ -219,12 +219,18 @@ class Shard:
     own_test: tuple[Sample, ...] = ()
     withdrawn: int = field(default=0, kw_only=True)
 
-    def find_own_test_rows(self) -> tuple[int, ...]:
+    def index_test_samples(self) -> dict[Sample, int]:
+        """Return the index of each sample in `test`."""
+        return {sample: row for row, sample in enumerate(self.test)}
+
+    def find_own_test_rows(self, rows: Mapping[Sample, int]) -> tuple[int, ...]:
         """Return the indices in `test` of the test samples from this twin's site.
 
         The result is empty if any sample of `own_test` is missing from `test`.
+
+        Args:
+            rows: the result of `index_test_samples`, which twins with a common test set share
         """
-        rows = {sample: row for row, sample in enumerate(self.test)}
         return (
             tuple(map(rows.__getitem__, self.own_test)) if rows.keys() >= {*self.own_test} else ()
         )

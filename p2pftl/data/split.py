@@ -270,8 +270,9 @@ class ByScanner(PatientSplit):
         patient_group = {key: group for key, (group, _) in self.group_by_scanner(patients).items()}
         twins_by_group = self.match_twins(sorted(set(patient_group.values())), sorted(twins))
         assigned: dict[str, list[str]] = {}
+        keys_by_group = group_by(patients, patient_group.__getitem__)
         for group, names in twins_by_group.items():
-            members = {key: patients[key] for key in patients if patient_group[key] == group}
+            members = {key: patients[key] for key in keys_by_group.get(group, ())}
             _check_patient_count(members, names, 1, f" from {group}")
             order = interleave_classes(members, seed, "scanner", group)
             assigned |= _cut_evenly(order, names)

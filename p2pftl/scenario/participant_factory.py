@@ -347,7 +347,7 @@ class ParticipantFactory:
             knowledge=scenario.learner_extension if scenario.algorithm else self.settings.knowledge,
             feature_cache=scenario.feature_cache,
             extra_metrics=scenario.extra_metrics,
-            own_test_rows=self.shards[name].find_own_test_rows() if "own_test" in cohorts else (),
+            own_test_rows=self._find_own_test_rows(name) if "own_test" in cohorts else (),
             has_study_labels=self.has_study_labels,
             ledger=ledger or SimulatedLedger(),
             projection=self.projection,
@@ -356,6 +356,10 @@ class ParticipantFactory:
             is_private=scenario.privacy is not None,
         )
         return scenario.task.build_task(setup)
+
+    def _find_own_test_rows(self, name: str) -> tuple[int, ...]:
+        shard = self.shards[name]
+        return shard.find_own_test_rows(self._make_once("test rows", shard.index_test_samples))
 
     def _build_device_link(
         self, name: str, cohorts: Mapping[str, Cohort]

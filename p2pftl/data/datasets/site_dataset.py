@@ -80,7 +80,7 @@ class SiteDataset:
     patients: Sequence[str]
     loader: LoaderSettings | None = None
 
-    @property
+    @cached_property
     def name(self) -> str:
         """The dataset as the caller would write it, such as "data['north']" or "test"."""
         return _name_dataset(self.argument, self.site)

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 import p2pftl
+from p2pftl.data.datasets.catalogue import DatasetSample
 from p2pftl.twin.settings import PANEL_SIZE
 
 ROUNDS = 3
@@ -103,3 +104,19 @@ def test_sampled_run_validates_and_sends_for_the_sample_and_tests_each_mean_once
     assert [band.mean for band in by_bytes] == [band.mean for band in by_round]
     sent = [band.x for band in by_bytes]
     assert sent[-1] - sent[-2] > 3 * (sent[2] - sent[1])
+
+
+def test_starting_twins_looks_at_each_test_sample_a_fixed_number_of_times(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    hashed = Counter[int]()
+    compute_hash = DatasetSample.__hash__
+
+    def count_hash(sample: DatasetSample) -> int:
+        hashed[sites] += 1
+        return compute_hash(sample)
+
+    monkeypatch.setattr(DatasetSample, "__hash__", count_hash)
+    for sites in (5, 20):
+        run_sites(sites, method="fedavg", rounds=1, out=f"run{sites}")
+    assert 0 < hashed[20] <= 4 * hashed[5]

@@ -80,5 +80,5 @@ def test_local_test_scores_are_same_whether_sliced_from_shared_set_or_recomputed
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     among_all = run_skewed(tmp_path / "all", method="gossip_lda")
-    monkeypatch.setattr(Shard, "find_own_test_rows", lambda _: ())
+    monkeypatch.setattr(Shard, "find_own_test_rows", lambda *_: ())
     assert run_skewed(tmp_path / "apart", method="gossip_lda").digest == among_all.digest
