@@ -198,6 +198,22 @@ def peers_table(rows: Sequence[Row]) -> str:
     return _table(head, lines)
 
 
+def growth_table(rows: Sequence[Row]) -> str:
+    """Seconds of p2pftl and of its reference, and their ratio, one line per case and figure."""
+    lines = [
+        [
+            f"{row['case']}: {row['figure']}",
+            _one(row, "ours_s", 2),
+            row["against"],
+            _one(row, "theirs_s", 2),
+            f"{middle(row['ratio']):.2f} ({min(row['ratio']):.2f} to {max(row['ratio']):.2f})",
+        ]
+        for row in rows
+        if row.get("bench") == "growth"
+    ]
+    return _table(["", "p2pftl s", "against", "its s", "ratio (range)"], lines)
+
+
 def others_table(name: str, *hidden: str) -> Callable[[Sequence[Row]], str]:
     """A benchmark whose rows are shown as they are, but for the `hidden` keys."""
 
@@ -232,6 +248,8 @@ TABLES: dict[str, Callable[[Sequence[Row]], str]] = {
     "scale": scale_table,
     "head": head_table,
     "peers": peers_table,
+    "growth": growth_table,
+    "growth_twins": others_table("growth_twins"),
     "pacs_answer": others_table("pacs_answer"),
     "pacs_memory": others_table("pacs_memory", "seconds"),
     **{name: others_table(name) for name in ("archive", "precision", "pretrained", "segmentation")},

@@ -17,6 +17,8 @@ from typer.testing import CliRunner
 
 import benchmarks
 from benchmarks import floor, precision, pretrained, scale, segmentation, table
+from benchmarks.growth.__main__ import Case, Contenders, measure_case, read_round_starts
+from benchmarks.growth.project import Job
 from benchmarks.nets import build, shared_state
 from benchmarks.peers.common import RoundRecord, check_ring_averages
 from benchmarks.results import environment
@@ -242,13 +244,27 @@ def test_process_monitor_raises_with_output_of_failed_command() -> None:
         watch([sys.executable, "-c", "raise SystemExit('no such luck')"])
 
 
+def test_round_of_growth_benchmark_starts_with_its_earliest_training() -> None:
+    marks = "1 10.0 1.0\n2 12.5 2.5\n1 11.0 1.5\n2 12.0 2.0\n"
+    assert read_round_starts(marks) == {1: (10.0, 1.0), 2: (12.0, 2.0)}
+
+
+@pytest.mark.slow
+def test_growth_benchmark_tabulates_p2pftl_over_its_reference(tmp_path: Path) -> None:
+    case = Case("two twins", Job(2, 3, skips_last_round=True), "plain", ("round_cpu",))
+    (row,) = measure_case(case, Contenders(tmp_path, tmp_path), repeat=1)
+    assert row["ratio"] == [row["ours_s"][0] / row["theirs_s"][0]]
+    assert f"| {row['ratio'][0]:.2f} (" in table.growth_table([{"bench": "growth", **row}])
+
+
 @pytest.mark.parametrize("name", COMMANDS)
 def test_benchmark_help_option_prints_usage(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", [name, "--help"])
     module = f"benchmarks.{name}"
-    monkeypatch.delitem(sys.modules, module, raising=False)
+    for imported in (module, f"{module}.__main__"):
+        monkeypatch.delitem(sys.modules, imported, raising=False)
     with pytest.raises(SystemExit, match=r"^0$"):
         runpy.run_module(module, run_name="__main__")
     assert "usage" in capsys.readouterr().out
