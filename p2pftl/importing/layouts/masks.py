@@ -72,6 +72,7 @@ class _Name(NamedTuple):
     words: frozenset[str]
     folder: _Key
     stem: _Key
+    whole: _Parsed
 
 
 def find_masks(files: Sequence[Path], classes: Collection[str] = ()) -> FoundMasks:
@@ -191,19 +192,27 @@ def _name_files(group: Sequence[Path], parsed: dict[Path, _Parsed]) -> Iterator[
     last_slash = max((k for k, token in enumerate(shape) if token == "/"), default=0)
     in_folders = shape[:last_slash].count(_VARIABLE)
     columns = [*zip(*(parsed[file].ids for file in group), strict=True)]
-    kept = [*range(len(columns))]
-    if len(group) >= MIN_GROUP:
-        kept = [k for k in kept if len({*columns[k]}) > 1 and columns[k] not in columns[:k]]
+    kept = [
+        k
+        for k, column in enumerate(columns)
+        if len(group) < MIN_GROUP or (len({*column}) > 1 and column not in columns[:k])
+    ]
     words = frozenset(shape) - {_VARIABLE, "/"}
     for file in group:
         ids = parsed[file].ids
         folder = tuple(ids[k] for k in kept if k < in_folders)
-        yield file, _Name(words, folder, tuple(ids[k] for k in kept if k >= in_folders))
+        stem = tuple(ids[k] for k in kept if k >= in_folders)
+        yield file, _Name(words, folder, stem, parsed[file])
 
 
 def _find_images(names: dict[Path, _Name], masks: set[Path]) -> Iterator[tuple[Path, list[Path]]]:
     """Return each mask with the images that fit it best."""
     images = {file: name for file, name in names.items() if file not in masks}
+    by_all_ids = group_by(images, lambda file: images[file].whole.ids)
+    is_exact = {
+        shape: 2 * sum(names[mask].whole.ids in by_all_ids for mask in own) > len(own)
+        for shape, own in group_by(masks, lambda mask: names[mask].whole.shape).items()
+    }
     by_ids = group_by(images, lambda file: images[file].folder + images[file].stem)
     by_stem = group_by(images, lambda file: (images[file].stem, bool(images[file].folder)))
     # A word such as a class tells images apart if masks have it, and not all images do.
@@ -215,7 +224,7 @@ def _find_images(names: dict[Path, _Name], masks: set[Path]) -> Iterator[tuple[P
         splits = {find_matching_word(word, SPLIT_WORD) for word in own ^ words}
         return not (own - words) & telling and len(splits - {""}) < 2
 
-    def find_best(words: frozenset[str], folder: _Key, stem: _Key) -> list[Path]:
+    def find_best(words: frozenset[str], folder: _Key, stem: _Key, whole: _Parsed) -> list[Path]:
         # Further ids can number a structure, as in masks/2/7 and 7/masks/2, or a mask, as in 7_2.
         candidates = [
             by_ids.get(folder + stem, []),
@@ -223,7 +232,9 @@ def _find_images(names: dict[Path, _Name], masks: set[Path]) -> Iterator[tuple[P
             [one for one in by_ids.get(folder, []) if folder and not images[one].stem],
             by_ids.get(folder + stem[:-1], []) if stem[1:] else [],
         ]
-        fitting = ([one for one in found if fits(images[one].words, words)] for found in candidates)
+        # If a group repeats the ids of its images, a mask without such an image has none.
+        tried = [by_all_ids.get(whole.ids, [])] if is_exact[whole.shape] else candidates
+        fitting = ([one for one in found if fits(images[one].words, words)] for found in tried)
         ranks = group_by(
             next(filter(None, fitting), []),
             lambda one: (len(images[one].words & words), is_image_folder_name(one.parent.name)),
