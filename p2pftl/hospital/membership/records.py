@@ -10,7 +10,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from p2pftl.scenario.schema import NAME_PATTERN
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 """Version of the messages, records, terms and saved state that an experiment depends on."""
 FEATURES_VERSION = 1
 """Version of the computation from an image file to its features and released statistics."""
