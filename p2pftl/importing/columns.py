@@ -22,9 +22,10 @@ _KNOWN_COLUMNS = (
 )
 _DICOM_COLUMNS = (*ID_COLUMNS, "issuerofpatientid")
 _PERSONAL = re.compile(
-    r"^(pat|patient(en|s)?|subject|first|last|given|family|full|sur|vor|nach)?name$|birth|geburt"
-    r"|^(dob|born|zip.*|post(al)?code|ssn)$|address|phone|email"
+    r"^(?!site|hospital|scanner|model|class|kernel|protocol).*name|birth|geburt|address|phone|email"
+    r"|^(dob|born|zip.*|post(al)?code|ssn|first|last|(pre)?nom|nombre|apellidos?)$"
 )
+_DATE = re.compile(r"\d+([-./])\w+\1\d+")
 _MIN_ID = 10**5  # a larger whole number is taken for an id or a date
 _MAX_CATEGORIES = 50
 
@@ -102,10 +103,10 @@ def drop_unusable_columns(data: ImportedData, wanted: Collection[str] = ()) -> I
 
 def _is_usable(data: ImportedData, column: str) -> bool:
     """Return whether a column holds measured values, or values that several patients share."""
-    if _PERSONAL.search(simplify_column_name(column)):
-        return False
     filled = [row for row in data.rows if row.get(column)]
     cells = {row[column] for row in filled}
+    if _PERSONAL.search(simplify_column_name(column)) or any(map(_DATE.match, cells)):
+        return False
     numbers = parse_numbers(cells)
     if 2 * len(numbers) > len(cells):
         return max(map(abs, numbers)) < _MIN_ID or not all(map(float.is_integer, numbers))

@@ -155,12 +155,15 @@ def _select_named_files(
             kind: [f for f in own if layout.find_fields(f) is not None and f not in layout.masks]
             for kind, own in kinds.items()
         }
-    names = set()
-    for table in tables:
-        if Path(table.name) == options.table:
-            column = options.columns.get("file") or "file"
-            columns = [column] if column in table.columns else table.columns
-            names = {PureWindowsPath(cells[c]).name for _, cells in table.lines for c in columns}
+    column = options.columns.get("file") or "file"
+    named = (table for table in tables if Path(table.name) == options.table)
+    names = {
+        PureWindowsPath(cell).name
+        for table in named
+        for _, cells in table.lines
+        for name, cell in cells.items()
+        if name == column or column not in cells
+    }
     listed = {kind for kind, own in kinds.items() if any(file.name in names for file in own)}
     return {kind: own if kind in listed or not listed else [] for kind, own in kinds.items()}
 

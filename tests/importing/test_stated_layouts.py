@@ -186,10 +186,12 @@ def test_template_that_divides_a_dicom_patient_is_refused(tmp_path):
 
 
 def test_table_copies_usable_columns_but_no_names_birth_dates_or_ids(tmp_path):
-    lines = ["file,label,patient,age,sex,Patient Name,birth_date,insurance,comment"]
+    lines = ["file,label,patient,age,sex,Patient Name,birth_date,insurance,comment,lname,bday"]
     for k in range(12):
         write_file(tmp_path / f"data/{k}.png", make_noise(k))
-        cells = f"{40 + k},{'fm'[k % 2]},Smith,1960-01-01,{10**8 + k},wife of Jones {k}"
+        cells = (
+            f"{40 + k},{'fm'[k % 2]},Smith,1960-01-01,{10**8 + k},wife of Jones {k},Doe,1.2.1960"
+        )
         lines.append(f"{k}.png,{k % 2},p{k},{cells}")
     write_file(tmp_path / "data/labels.csv", "\n".join(lines))
     table = write_starter_scenario(str(tmp_path / "s"), tmp_path / "data").table
@@ -219,3 +221,29 @@ def test_numbers_with_other_leading_zeros_pair_in_printed_templates(tmp_path):
     write_pictures(tmp_path, "scans/i{:04}.png", "Ground/liver_{:03}.png")
     printed = read_printed_options(import_folder(tmp_path, ImportOptions()))
     assert (printed.files, printed.masks) == ("scans/i{id}.png", "Ground/liver_{id}.png")
+
+
+@pytest.mark.parametrize("mask", ["masks/{}.png", "images/{}_drawn.png"])
+def test_mask_of_a_missing_rescan_joins_no_other_image(tmp_path, mask):
+    names = [f"case{k // 2}{'_2' if k % 2 else ''}" for k in range(16)]
+    for k, name in enumerate(names):
+        pixels, labels = make_picture(k)
+        save(tmp_path / f"images/{name}.png", pixels)
+        save(tmp_path / mask.format(name), labels)
+    (tmp_path / f"images/{names.pop(3)}.png").unlink()
+    pairs = {row["file"]: row["mask"] for row in import_folder(tmp_path, ImportOptions()).rows}
+    assert pairs == {f"images/{name}.png": mask.format(name) for name in names}
+
+
+def test_file_names_that_repeat_at_each_site_are_told_apart_by_the_column_of_sites(tmp_path):
+    lines = ["klinik,file,befund"]
+    for k in range(16):
+        write_file(tmp_path / f"{('Nord', 'Sued')[k % 2]}/{k // 2}.png", make_noise(k))
+        lines.append(f"{('Nord', 'Sued')[k % 2]},{k // 2}.png,{k % 3}")
+    write_file(tmp_path / "liste.csv", "\n".join(lines))
+    options = ImportOptions(label_columns=("befund",), site_column="klinik")
+    rows = import_folder(tmp_path, options).rows
+    assert [(row["file"], row["label"]) for row in rows[:2]] == [
+        ("Nord/0.png", "0"),
+        ("Sued/0.png", "1"),
+    ]

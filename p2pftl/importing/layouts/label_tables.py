@@ -183,6 +183,7 @@ class TableReader:
                 found = find(cells[column], near, hint) if column in matched.sources else []
                 if found[1:]:
                     found = find(cells[column], near, row.get("split", "")) or found
+                    found = [one for one in found if row.get("site") in one.parts] or found
                 if found[1:]:
                     problem = "this line of the table matches several image files: which is meant?"
                     fix = "write each path with its folders and extension"

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.data.cells import parse_numbers, parse_value
 from p2pftl.data.path_names import list_folders_along_path
 from p2pftl.importing.columns import list_cells, make_column_question
@@ -100,7 +102,8 @@ def import_other_labels(
                     f"the column {one.other_columns[0]} and the folders give different classes"
                 )
                 raise _make_table_question(problem, reader)
-        return _import_class_folders(use, by_folder, reader)
+        others = sorted({name for one in tables for name in one.other_columns})
+        return _import_class_folders(use, by_folder, reader.folder.root, others)
     if tables:
         return import_label_tables(reader, use, [*map(_use_remaining_column, tables)], None)
     if by_folder:
@@ -199,15 +202,18 @@ def _contradicts_folders(reader: TableReader, matched: MatchedTable, folders: Cl
     return _could_be_classes(list_cells(matched.table, column)) and len(pairs) > len(dict(pairs))
 
 
-def _import_class_folders(use: str, by_folder: ClassFolders, reader: TableReader) -> ImportedData:
-    root = reader.folder.root
+def _import_class_folders(
+    use: str, by_folder: ClassFolders, root: Path, columns: Sequence[str]
+) -> ImportedData:
+    """Import the classes of the folders, and name the tables' `columns` that could replace them."""
     rows = {}
     for image, one in by_folder.labels.items():
         # The slices of a DICOM series share their label, and the headers name the patients.
         folders = dict(list_folders_along_path(image.parent, root)) if use == "dicom" else {}
         cell = format_cell(root, folders.get(one.label, image))
         rows[cell] = {"file": cell, "label": one.label, "site": one.site, "split": one.split}
-    return ImportedData(use, root, "in class folders", [*rows.values()])
+    other = f", not in the columns {join_names(columns)}; see --label-column" if columns else ""
+    return ImportedData(use, root, f"in class folders{other}", [*rows.values()])
 
 
 def _make_table_question(problem: str, reader: TableReader) -> DataError:

@@ -65,7 +65,7 @@ def suggest_patient_template(data: ImportedData) -> str:
         "patient": [row.get("split_group", "") for row in data.rows],
     }
     template = _generalise([row["file"] for row in data.rows], values, is_mask=False)
-    return shlex.quote(template) if "{patient}" in template else ""
+    return shlex.quote(template) if re.search(r"\{patient\}(?![*{])", template) else ""
 
 
 def _list_cases(data: ImportedData) -> list[list[str]]:

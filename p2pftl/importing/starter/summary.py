@@ -93,9 +93,8 @@ def describe_study(
 
 def describe_update(data: ImportedData, added: Sequence[Row]) -> Iterator[Line]:
     """Yield the lines about the rows that `p2pftl import` has added."""
-    if added:
-        yield "labels", data.layout
-        yield "patients", _describe_patients(data)
+    yield "labels", data.layout
+    yield "patients", _describe_patients(data)
     classes = Counter(row["label"] for row in added if row.get("label") and data.label_column)
     if classes:
         yield "classes", ", ".join(f"{name} ({count:,})" for name, count in sorted(classes.items()))

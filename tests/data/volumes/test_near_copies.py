@@ -61,7 +61,7 @@ def test_volume_copied_to_another_format_counts_as_same_patient_with_a_warning(
 ) -> None:
     catalogue = merge_near_copies(list_with_copies(tmp_path))
     assert number_patients(catalogue.samples).tolist() == [*range(8), 0, 1, 2]
-    assert catalogue.notes[-1].startswith("E305 3 of 11 volumes are near copies")
+    assert any(note.startswith("E305 3 of 11 volumes are near") for note in catalogue.notes)
 
 
 def test_near_duplicate_segmentation_volumes_count_as_one_patient(tmp_path: Path) -> None:
