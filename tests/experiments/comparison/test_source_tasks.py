@@ -133,7 +133,7 @@ def test_comparison_rejects_pretraining_on_target_data_before_running(tmp_path: 
     path = pair(
         tmp_path,
         stage={"data": base(tmp_path, "target")["data"]},
-        variants={"gossip": {}},
+        variants={"gossip": {}, "longer": {"rounds": 3}},
     )
     result = CliRunner().invoke(
         app, ["compare", str(path), "--quiet", "--out", str(tmp_path / "out")]
