@@ -25,9 +25,9 @@ ALIASES = {
         r"(image|img)(id|index)",
         "id",
     ),
-    "label": (r"(labels?|class|category|diagnosis)(name|id|label)?|dx|target",),
+    "label": (r"(labels?|class|category|diagnosis|diagnose|befund)(name|id|label)?|dx|target",),
     "patient": (r"(pat|patient(en|s)?|subject|participant)(id|nr|no|number|nummer)?|pid|mrn",),
-    "site": (r"(site|hospital|clinic|cent(er|re)|institut(e|ion))(id|name|code)?",),
+    "site": (r"(site|hospital|clinic|cent(er|re)|institut(e|ion)|klinik|standort)(id|name|code)?",),
     "scanner": (r"scanner(id|name)",),
     "split": (r"(data|sub)?set|part(ition)?|usage|datasplit",),
 }

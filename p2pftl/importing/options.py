@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from p2pftl.data.dicom.header_ids import PATIENT_ID
 from p2pftl.data.tables import TABLE_SUFFIXES
 
 Task = Literal["classification", "multilabel", "regression", "detection", "segmentation"]
@@ -64,6 +65,11 @@ class ImportOptions:
     def patient_parts(self) -> list[str]:
         """The names in `patient_column`, or one empty name."""
         return [name.strip().lower() for name in (self.patient_column or "").split(",")]
+
+    @property
+    def header_scope(self) -> list[str]:
+        """The columns within which PatientID counts the patients, as in "site,PatientID"."""
+        return self.patient_parts[:-1] if self.patient_parts[-1] == PATIENT_ID else []
 
     def has_field(self, name: str) -> bool:
         """Return whether the template `files` has a field such as {label}."""

@@ -14,15 +14,13 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cells import normalize_id
-from p2pftl.data.dicom.folder import FolderReader
-from p2pftl.data.dicom.patient_ids import is_placeholder_id
+from p2pftl.data.dicom.header_ids import INSTITUTION, PATIENT_ID, add_header_ids
 from p2pftl.data.grouping import collect_values
 from p2pftl.data.manifest import ORIGIN_COLUMNS
 from p2pftl.data.sources.table_patients import ids_restart_at_sites
 from p2pftl.data.volumes.picture_cases import choose_training_part
-from p2pftl.importing.imported_data import ImportedData
+from p2pftl.importing.imported_data import ImportedData, Row
 from p2pftl.importing.layouts.label_tables import STANDARD_NAMES, MatchedTable, TableReader
 from p2pftl.importing.layouts.names import name_table
 from p2pftl.importing.name_patterns import find_name_groups
@@ -68,6 +66,9 @@ def add_origins(
                 for row in data.rows
             ]
             data = replace(data, rows=rows, notes=[*data.notes, *notes])
+    if data.is_dicom and reader.options.header_scope and "patient" not in data.stated:
+        rows = [*add_header_ids(root, data.rows)]
+        data = replace(data, rows=rows, stated={**data.stated, "patient": "the DICOM headers"})
     if any(row.get("patient") for row in data.rows):
         return _qualify_patients(data, reader.options)
     return data if data.is_dicom else _guess_groups(data)
@@ -76,24 +77,33 @@ def add_origins(
 def check_patients_are_clear(data: ImportedData, options: ImportOptions) -> None:
     """Ask whether equal ids are one person, if each site seems to count its patients from 1.
 
+    Another column can name the sites too, if the folders repeat its cells.
+
     Raises:
         DataError: E335, unless `--patient-column` answers the question
     """
-    if not options.patient_column and _ids_restart(data, "site"):
-        column = re.match(r"the column (.+) of ", data.stated["patient"])
-        name = column[1] if column else "patient"
-        problem = "each site seems to count its patients from the start: is one id one person?"
-        fix = f"if so, add --patient-column '{name}'; if not, add --patient-column 'site,{name}'"
-        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=fix)
+    if options.patient_column or data.id_column != "file" or not data.rows:
+        return
+    rows = data.rows
+    column = re.match(r"the column (.+) of ", data.stated.get("patient", ""))
+    name = column[1] if column else "patient"
+    if data.is_dicom and "patient" not in data.stated:
+        rows = [*add_header_ids(data.path, rows)]
+        name = "PatientID"
+    others = (one for one in rows[0] if one not in ("label", "split"))
+    folders = [one for one in others if all(row.get(one) in _list_folders(row) for row in rows)]
+    for scope in ("site", INSTITUTION, *folders):
+        if _ids_restart(rows, scope):
+            problem = "each site seems to count its patients from the start: is one id one person?"
+            fix = f"if so, add --patient-column '{name}'; if not, --patient-column '{scope},{name}'"
+            raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=fix)
 
 
-def check_dicom_patients_are_whole(layout: StatedLayout, slices: Sequence[Path]) -> None:
+def check_dicom_patients_are_whole(data: ImportedData) -> None:
     """Raise E306 if {patient} has several values for one PatientID, which would divide a person."""
-    stated = {file: own["patient"] for file in slices if (own := layout.find_fields(file))}
-    examples = {(patient, file.parent): ListedFile(file, "") for file, patient in stated.items()}
-    entries = FolderReader("skip", assume_hu=True).read_headers([*examples.values()])
-    by_id = collect_values((one.header.patient, stated[one.file.path]) for one in entries)
-    count = sum(len(own) > 1 and not is_placeholder_id(key) for key, own in by_id.items())
+    rows = add_header_ids(data.path, data.rows, PATIENT_ID)
+    by_id = collect_values((row[PATIENT_ID], row["patient"]) for row in rows)
+    count = sum(len(own) > 1 for key, own in by_id.items() if key)
     if count and len(by_id) > 1:  # otherwise the one id is a placeholder
         problem = f"{{patient}} has several values for {format_count(count, 'PatientID')}"
         fix = "write * in its place to use the PatientIDs, or add --patient-column patient"
@@ -149,9 +159,13 @@ def _fill_column(
     return replace(data, rows=rows)
 
 
-def _ids_restart(data: ImportedData, column: str) -> bool:
-    ids = [row.get("patient", "") for row in data.rows]
-    return ids_restart_at_sites(ids, [row.get(column, "") for row in data.rows])
+def _list_folders(row: Row) -> list[str]:
+    return row["file"].split("/")[:-1]
+
+
+def _ids_restart(rows: Sequence[Row], column: str) -> bool:
+    ids = [row.get("patient", "") for row in rows]
+    return ids_restart_at_sites(ids, [row.get(column, "") for row in rows])
 
 
 def _qualify_patients(data: ImportedData, options: ImportOptions) -> ImportedData:
@@ -165,7 +179,7 @@ def _qualify_patients(data: ImportedData, options: ImportOptions) -> ImportedDat
         fix = "name a column of your table, or fields of --files, as in site,patient"
         raise DataError(codes.INVALID_MANIFEST, problem, where="--patient-column", fix=fix)
     for column in ("label", "split"):
-        if options.has_field("patient") and not last and _ids_restart(data, column):
+        if options.has_field("patient") and not last and _ids_restart(data.rows, column):
             problem = (
                 f"the same ids occur in each {column}, and count as one patient each; if they are"
                 f" different people, add --patient-column {column},patient"

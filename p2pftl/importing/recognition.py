@@ -17,6 +17,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import explain_unsupported_file, is_folder, open_file
+from p2pftl.data.dicom.header_ids import PATIENT_ID
 from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.files import LFS_POINTER, POINTER_CAP, is_stray_file, is_text_file
 from p2pftl.data.findings import SkipReason, summarize_skip_reasons
@@ -88,7 +89,9 @@ def import_folder(folder: Path, options: ImportOptions) -> ImportedData:
             cases = ImageFolder(root, files, {}).select_images(
                 root / row["file"] for row in data.rows
             )
-            data = add_origins(data, TableReader(cases, tables, options, data.is_dicom), layout)
+            keys = layout.file_keys if layout else {}
+            reader = TableReader(cases, tables, options, data.is_dicom, keys)
+            data = add_origins(data, reader, layout)
     except DataError as error:
         for path in {Path(table.name) for table in tables} - {options.table}:
             error.where = error.where.replace(str(path), f"{root}: {name_table(path)}")
@@ -96,7 +99,7 @@ def import_folder(folder: Path, options: ImportOptions) -> ImportedData:
     if data.use in ("images", "labelled_volumes"):
         data = replace(data, rows=[*_list_files_of_folders(data, files)])
     if layout and data.is_dicom and options.has_field("patient") and not options.patient_column:
-        check_dicom_patients_are_whole(layout, kinds[_DICOM])
+        check_dicom_patients_are_whole(data)
     _check_options_are_used(data, tables, options)
     unused = [Path(table.name) for table in tables if Path(table.name) not in data.tables]
     unused += [file for file in files if _is_unreadable_table(file, data)]
@@ -125,7 +128,7 @@ def _import_labels(
         # For a segmentation, `classes` can name folders of masks.
         classes = () if options.allows("segmentation") else options.classes
         folder = list_image_folder(root, files, candidates, classes, stated)
-        return TableReader(folder, tables, options, is_dicom)
+        return TableReader(folder, tables, options, is_dicom, layout.file_keys if layout else {})
 
     # Try the layouts of masks first, because they may mix formats.
     if options.allows("segmentation") and not options.masks:
@@ -213,6 +216,9 @@ def _check_inputs_are_no_masks(data: ImportedData, reader: TableReader) -> Impor
     is_guessed = not (reader.options.masks or reader.options.labels or data.tables)
     if data.use == "volumes" and is_guessed and 2 * len(found.doubtful) >= len(inputs):
         problem = f"{len(found.doubtful):,} further masks fit no image: which masks are to be used?"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=STATE_THE_PATHS)
+    if data.use == "volumes" and is_guessed and found.are_counted_from_zero:
+        problem = "the masks are numbered from 0, and the images are not: which belong together?"
         raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=STATE_THE_PATHS)
     if suspects:
         problem = f"{len(suspects):,} inputs look like segmentation masks, and are used as stated"
@@ -309,7 +315,8 @@ def _check_options_are_used(
         problem = f"found no {labels} that could be paired with the images"
         raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
     used = [name for table in tables if Path(table.name) in data.tables for name in table.columns]
-    for name in {*options.columns.values()}.difference(used):
+    in_headers = [PATIENT_ID] if data.is_dicom else []
+    for name in {*options.columns.values()}.difference(used, in_headers):
         problem = f"no table that describes the cases has a column {name}"
         fix = suggest_name(name, used) if used else "--file-column names the column of the files"
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)

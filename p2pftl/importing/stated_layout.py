@@ -13,6 +13,8 @@ from p2pftl.importing.layouts.names import name_structure
 from p2pftl.importing.layouts.templates import COLUMN_FIELDS, Fields, match_paths, pair_by_fields
 from p2pftl.importing.options import ImportOptions
 
+_NO_KEYS = ("label", "split")
+
 
 @dataclass(frozen=True, repr=False)
 class StatedLayout:
@@ -26,6 +28,14 @@ class StatedLayout:
     def columns(self) -> list[str]:
         """The columns that `--files` fills."""
         return [name for name in COLUMN_FIELDS if name in next(iter(self.cases.values()))]
+
+    @property
+    def file_keys(self) -> dict[str, Fields]:
+        """The fields that identify each case, by its cell `file`."""
+        return {
+            format_cell(self.root, case): {k: v for k, v in own.items() if k not in _NO_KEYS}
+            for case, own in self.cases.items()
+        }
 
     def find_fields(self, path: Path) -> Fields | None:
         """Return the fields of the case that is or holds a path, or None."""

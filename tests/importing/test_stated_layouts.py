@@ -247,3 +247,12 @@ def test_file_names_that_repeat_at_each_site_are_told_apart_by_the_column_of_sit
         ("Nord/0.png", "0"),
         ("Sued/0.png", "1"),
     ]
+
+
+def test_masks_counted_from_zero_beside_images_counted_from_one_are_asked_about(tmp_path):
+    for k in range(COUNT):
+        picture, mask = make_picture(k)
+        save(tmp_path / f"images/img_{k + 1}.png", picture)
+        save(tmp_path / f"masks/mask_{k}.png", 255 * (mask > 0).astype(np.uint8))
+    with pytest.raises(DataError, match=r"E335.*from 0"):
+        import_folder(tmp_path, ImportOptions())

@@ -4,8 +4,8 @@ A split must keep each patient's images together, so every slice needs a patient
 
 - A patient named in the manifest overrides the header.
 - If PatientID is empty or a placeholder such as ANONYMOUS, each study counts as one patient.
-- The same PatientID at two institutions counts as two patients, unless the birth dates match.
-- Otherwise PatientID identifies the patient.
+- Otherwise PatientID identifies the patient. As in the DICOM standard, IssuerOfPatientID is a part
+  of it, unless the birth dates match. InstitutionName divides no patient, and only gives a warning.
 """
 
 from __future__ import annotations
@@ -38,11 +38,16 @@ _MANY = SkipReason(
     codes.PATIENT_IDENTITY,
     f"belong to a patient with {MANY_STUDIES} studies or more: is the PatientID shared?",
 )
-SHARED_ID = SkipReason(
+_SEVERAL_ISSUERS = SkipReason(
     codes.PATIENT_IDENTITY,
-    "have a PatientID that another institution uses too: counted as different patients;"
-    f" {_NAME_THEM}",
+    f"have a PatientID that another issuer uses too: counted as different patients; {_NAME_THEM}",
 )
+_SEVERAL_INSTITUTIONS = SkipReason(
+    codes.PATIENT_IDENTITY,
+    "have a PatientID that another institution uses too: counted as one patient; if they are"
+    " different people, import them with --patient-column InstitutionName,PatientID",
+)
+SHARED_IDS = frozenset({_SEVERAL_ISSUERS, _SEVERAL_INSTITUTIONS})
 
 
 def identify_patients(
@@ -71,17 +76,17 @@ def identify_patients(
 def identify_patient_alone(header: SliceHeader, name: str = "") -> str:
     """Return the patient key of a slice from its own header, or its `name` in the manifest.
 
-    A privacy ledger knows the patient by this key, so it does not include the institution.
+    A privacy ledger knows the patient by this key, so it does not include the issuer.
     """
     if name or not is_placeholder_id(header.patient):
         return f"1{name or header.patient}"
     return f"2{header.study or header.series}"
 
 
-def remove_institution_suffix(key: str) -> str:
-    """Remove the institution suffix from a patient key.
+def remove_issuer_suffix(key: str) -> str:
+    """Remove the issuer suffix from a patient key.
 
-    `identify_patients` adds the suffix when two institutions use the same PatientID.
+    `identify_patients` adds the suffix when two issuers use the same PatientID.
     """
     return key.partition("\0")[0]
 
@@ -110,7 +115,6 @@ def _assign_studies_to_patients(
     studies = {header.study or header.series: header for header in headers}
     if (is_for_everybody and len(studies) > 1) or not patient:
         return {study: f"2{study}" for study in studies}, _ONE_ID if patient else _NO_ID
-    # Compare issuers if every study has one, otherwise institutions if every study has one.
     has_issuers = all(header.issuer for header in studies.values())
     origins = [h.issuer if has_issuers else h.institution for h in studies.values()]
     origins = [*map(simplify_issuer, origins)]
@@ -118,6 +122,10 @@ def _assign_studies_to_patients(
         origins = [""] * len(origins)
     # The same id and birth date at two institutions mean one person who visited both.
     origins = merge_linked_patient_keys(origins, [header.birth_date for header in studies.values()])
-    if len(set(origins)) > 1:
-        return {s: f"1{patient}\0{o}" for s, o in zip(studies, origins, strict=True)}, SHARED_ID
-    return dict.fromkeys(studies, f"1{patient}"), _MANY if len(studies) >= MANY_STUDIES else None
+    whole = dict.fromkeys(studies, f"1{patient}")
+    if len(set(origins)) == 1:
+        return whole, _MANY if len(studies) >= MANY_STUDIES else None
+    if not has_issuers:
+        return whole, _SEVERAL_INSTITUTIONS
+    divided = {s: f"1{patient}\0{issuer}" for s, issuer in zip(studies, origins, strict=True)}
+    return divided, _SEVERAL_ISSUERS

@@ -24,11 +24,11 @@ from p2pftl.data.dicom.decoders import SliceDecoder, measure_pixel_mm
 from p2pftl.data.dicom.folder import DicomSource, FolderReader, ListedSlice, group_by_series
 from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
 from p2pftl.data.dicom.patient_ids import (
-    SHARED_ID,
+    SHARED_IDS,
     identify_patient_alone,
     identify_patients,
     is_placeholder_id,
-    remove_institution_suffix,
+    remove_issuer_suffix,
 )
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import (
@@ -341,7 +341,7 @@ def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
         fingerprints=(entry.fingerprint,),
         content=(entry.fingerprint, entry.header.extent),
         patient=patient,
-        names=(remove_institution_suffix(patient),),
+        names=(remove_issuer_suffix(patient),),
         row=entry.row or NO_ROW,
         class_name=class_name,
         given_ids=((entry.row or NO_ROW).patient,),
@@ -370,7 +370,7 @@ def _find_patients(
     names = [entry.row.patient if entry.row else "" for entry in slices]
     headers = [entry.header for entry in slices]
     keys, guesses = identify_patients(headers, names)
-    if manifest and manifest.id_field == "patient" and SHARED_ID in guesses:
+    if manifest and manifest.id_field == "patient" and SHARED_IDS.intersection(guesses):
         error = DataError(
             codes.INVALID_MANIFEST,
             "the manifest names patients by PatientID, but several institutions use the same ids",

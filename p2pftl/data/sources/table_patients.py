@@ -15,7 +15,7 @@ from p2pftl.data.grouping import collect_values
 from p2pftl.data.patients import normalize_patient_id
 from p2pftl.data.sources.listing import ListedItem
 
-_MERGED = "have several spellings, such as 7, 7.0 and 007, which count as one patient"
+_MERGED = "have several spellings, such as 7 and 007, or ab and AB, which count as one patient"
 _SHARED = (
     "occur at several {}s, and count as one patient each; if they are different people, give"
     " them different ids"

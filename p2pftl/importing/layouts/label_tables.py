@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path, PureWindowsPath
 
@@ -20,9 +20,11 @@ from p2pftl.data.column_aliases import SPLIT_NAMES, is_alias
 from p2pftl.data.columns import read_cell
 from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import WarningCollector, summarize_skip_reasons
+from p2pftl.data.grouping import group_by
 from p2pftl.data.manifest import find_id_column
 from p2pftl.data.path_names import MASK_WORD, find_matching_word, normalise_path
 from p2pftl.data.plain_layouts import list_tables
+from p2pftl.data.table_joins import join_files
 from p2pftl.data.tables import Table, read_table
 from p2pftl.importing.columns import copy_columns, find_column, make_column_question
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
@@ -108,12 +110,14 @@ class TableReader:
 
     Attributes:
         is_dicom: whether a column of DICOM ids can replace the column of the files
+        file_keys: the fields of `--files` by which a table can name each file, such as its patient
     """
 
     folder: ImageFolder
     tables: Sequence[Table]
     options: ImportOptions
     is_dicom: bool = False
+    file_keys: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
 
     @cached_property
     def matched(self) -> list[MatchedTable]:
@@ -183,7 +187,7 @@ class TableReader:
                 found = find(cells[column], near, hint) if column in matched.sources else []
                 if found[1:]:
                     found = find(cells[column], near, row.get("split", "")) or found
-                    found = [one for one in found if row.get("site") in one.parts] or found
+                    found = self._select_by_folders(found, cells)
                 if found[1:]:
                     problem = "this line of the table matches several image files: which is meant?"
                     fix = "write each path with its folders and extension"
@@ -225,6 +229,13 @@ class TableReader:
         given = {key: name for key, name in self.options.columns.items() if name in table.columns}
         id_column, id_field = find_id_column(table) if self.is_dicom else ("file", "")
         file = given.get("file") or self._find_file_column(table, id_column if id_field else None)
+        near = Path(table.name).parent
+        names_files = file and any(self._find_files(one[file], near) for _, one in table.lines)
+        if not (names_files or id_field) and (
+            joined := join_files(table, self.file_keys, given.values())
+        ):
+            table = joined
+            file = "file"
         if file is None and not id_field:
             return None
         sources = {"file": file, "mask": given.get("mask") or self._find_mask_column(table, file)}
@@ -256,7 +267,10 @@ class TableReader:
             # A row number, or an age beside a DICOM id, can match a file name by chance.
             if name == id_column or (is_numeric and name != "file" and (id_column or not name)):
                 continue
-            found = [file for cell in cells for file in self._find_files(cell, path.parent)[:1]]
+            matches = ((self._find_files(line[name], path.parent), line) for line in lines)
+            found = [
+                file for own, line in matches for file in self._select_by_folders(own, line)[:1]
+            ]
             if found and (is_alias(name, "file") or _are_mostly_distinct(found, len(cells))):
                 are_masks = _names_masks(name) or {*found} <= self.folder.left_out.keys()
                 ranks[name] = name == "file", not are_masks, not is_numeric, is_alias(name, "file")
@@ -268,6 +282,13 @@ class TableReader:
         if rivals:
             raise make_column_question(table, "file", [best, *rivals])
         return best
+
+    def _select_by_folders(self, files: list[Path], line: Mapping[str, str]) -> list[Path]:
+        """Keep of files with one name those whose folders most other cells name, such as a site."""
+        cells = {*map(normalize_id, line.values())}
+        folders = {file: file.parent.relative_to(self.folder.root).parts for file in files}
+        ranks = group_by(files, lambda file: len(cells & {*map(normalize_id, folders[file])}))
+        return ranks.get(max(ranks, default=0), [])
 
     def _find_mask_column(self, table: Table, file: str | None) -> str | None:
         """Return the column whose values name the masks, or None."""

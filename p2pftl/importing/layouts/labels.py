@@ -97,9 +97,9 @@ def import_other_labels(
         raise DataError(codes.INVALID_LABEL, problem, where=str(folder.root), fix=fix)
     if by_folder and not by_folder.question and not options.table:
         for one in tables:
-            if not options.classes and _contradicts_folders(reader, one, by_folder):
+            if not options.classes and (rivals := _list_rivals_of_folders(reader, one, by_folder)):
                 problem = (
-                    f"the column {one.other_columns[0]} and the folders give different classes"
+                    f"the folders and the table give different classes, in {join_names(rivals)}"
                 )
                 raise _make_table_question(problem, reader)
         others = sorted({name for one in tables for name in one.other_columns})
@@ -190,16 +190,30 @@ def _could_be_classes(cells: Sequence[str]) -> bool:
     return 1 < len({*cells} - {""}) <= min(MAX_CLASSES, len(cells) / 2)
 
 
-def _contradicts_folders(reader: TableReader, matched: MatchedTable, folders: ClassFolders) -> bool:
-    """Return whether a table's only column of unknown meaning differs from the folders."""
-    column, *others = matched.other_columns
-    if others or matched.id_column != "file":
-        return False
+def _list_rivals_of_folders(
+    reader: TableReader, matched: MatchedTable, folders: ClassFolders
+) -> list[str]:
+    """Return the columns of unknown meaning that could be the classes in place of the folders.
+
+    Several such columns are mostly details such as sex and view. They count only if another column
+    repeats the folders, which may then be sites or patients.
+    """
     labelled = (
-        (folders.labels.get(reader.folder.root / r["file"]), r) for r in reader.read_rows(matched)
+        (folders.labels.get(reader.folder.root / row.get("file", "")), row)
+        for row in reader.read_rows(matched)
     )
-    pairs = {(one.label, row[column]) for one, row in labelled if one}
-    return _could_be_classes(list_cells(matched.table, column)) and len(pairs) > len(dict(pairs))
+    rows = [(one.label, row) for one, row in labelled if one]
+    pairs = {
+        name: {(folder, row.get(name)) for folder, row in rows} for name in matched.table.columns
+    }
+    is_repeated = any(all(folder == cell for folder, cell in own) for own in pairs.values())
+    return [
+        name
+        for name in matched.other_columns
+        if (is_repeated or len(matched.other_columns) == 1)
+        and len(pairs[name]) > len(dict(pairs[name]))
+        and _could_be_classes(list_cells(matched.table, name))
+    ]
 
 
 def _import_class_folders(
@@ -217,7 +231,7 @@ def _import_class_folders(
 
 
 def _make_table_question(problem: str, reader: TableReader) -> DataError:
-    fix = "answer by --labels FILE, or by a template such as --files '{label}/{id}.png'"
+    fix = "answer by --labels FILE, --label-column NAME, or a template: --files '{label}/{id}.png'"
     where = str(reader.folder.root)
     return DataError(codes.AMBIGUOUS_LAYOUT, f"{problem}: which is right?", where=where, fix=fix)
 

@@ -254,7 +254,7 @@ def test_resizing_non_square_dicom_preserves_physical_aspect_ratio(
 @pytest.mark.parametrize(
     ("tags", "people"),
     [
-        ({"InstitutionName": ("North", "South")}, 4),
+        ({"InstitutionName": ("North", "South")}, 2),
         ({"IssuerOfPatientID": ("N", "S")}, 4),
         ({"InstitutionName": ("North", "NORTH")}, 2),
         ({"InstitutionName": ("North", "")}, 2),
@@ -262,7 +262,7 @@ def test_resizing_non_square_dicom_preserves_physical_aspect_ratio(
         ({"InstitutionName": ("North", "South"), "PatientBirthDate": ("19500301",) * 2}, 2),
     ],
 )
-def test_same_patient_id_at_two_hospitals_merges_only_if_issuer_or_birth_date_match(
+def test_patient_id_at_two_hospitals_is_one_patient_unless_the_issuers_differ(
     tmp_path: Path, tags: dict[str, tuple[str, str]], people: int
 ) -> None:
     for study in range(4):
@@ -271,8 +271,9 @@ def test_same_patient_id_at_two_hospitals_merges_only_if_issuer_or_birth_date_ma
         save(data, tmp_path / f"{study}.dcm")
     catalogue = list_folder(tmp_path)
     assert count_patients(catalogue) == people
-    assert ("another institution" in str(catalogue.notes)) == (people == 4)
-    if people == 4:
+    is_doubtful = people == 4 or tags == {"InstitutionName": ("North", "South")}
+    assert ("E306" in str(catalogue.notes)) == is_doubtful
+    if is_doubtful:
         table = write_table(tmp_path, "PatientID,label\n70,a\n71,b")
         catch_dicom_error(lambda: list_folder(tmp_path, manifest=table), "E334")
 
