@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import os
-import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
-
-import yaml
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -30,6 +26,7 @@ from p2pftl.importing.options import ImportOptions, Task
 from p2pftl.importing.recognition import import_folder
 from p2pftl.scenario.load import expand_data_paths
 from p2pftl.scenario.parsing.validation import resolve_path
+from p2pftl.scenario.parsing.yaml_edits import set_key
 from p2pftl.scenario.parsing.yaml_text import read_document
 
 _TASKS: dict[str | None, Task | None] = {
@@ -161,7 +158,7 @@ def _import_section(
         changes |= {key: data.keys[key] for key in missing if key in data.keys}
     text = file.read_text("utf-8-sig")
     for key, value in changes.items():
-        text = _set_key(text, key_path, key, value)
+        text = set_key(text, key_path, key, value)
     change = update_cases(data, case_file, options, choice)
     write_text(file.resolve(), text, file.stat().st_mode & 0o777)
     return Update(data, case_file, change, [*changes])
@@ -179,24 +176,3 @@ def _read_options(section: _Section, labels: Path | None) -> ImportOptions:
         classes=tuple(map(str, section.get("classes") or ())),
         source=use,
     )
-
-
-def _set_key(text: str, key_path: tuple[str, ...], key: str, value: object) -> str:
-    """Set a key of a mapping in YAML text, or remove the key if `value` is None."""
-    node: Any = yaml.compose(text, yaml.BaseLoader)
-    for parent in key_path:
-        node = next(child for name, child in node.value if name.value == parent)
-    entry = f"{key}: {json.dumps(value, ensure_ascii=False)}"
-    for name, child in node.value:
-        if name.value == key:
-            before = text[: name.start_mark.index]
-            after = text[child.end_mark.index :]
-            if value is not None:
-                return f"{before}{entry}{after}"
-            if node.flow_style:
-                return before + re.sub(r"\A\s*,\s*", "", after)
-            return before.rstrip(" ") + after.partition("\n")[2]
-    # A new key goes before the second one, which keeps `use` first.
-    mark = node.value[min(1, len(node.value) - 1)][0].start_mark
-    separator = ", " if node.flow_style else "\n" + " " * mark.column
-    return f"{text[: mark.index]}{entry}{separator}{text[mark.index :]}"

@@ -65,6 +65,7 @@ from p2pftl.experiments.inference.findings import (
     describe_slice_gaps,
     tabulate_findings,
 )
+from p2pftl.experiments.inference.pictures_to_segment import list_pictures_to_segment
 from p2pftl.experiments.inference.series import (
     KEY_SLICES,
     OUTPUTS,
@@ -76,7 +77,6 @@ from p2pftl.experiments.inference.series import (
     pool_predictions_by_group,
 )
 from p2pftl.experiments.inference.trained_model import TrainedModel
-from p2pftl.importing.unlabelled import list_pictures_to_segment
 from p2pftl.learning.model_card import (
     InputPreprocessingInfo,
     adapt_input_to_dicom,
