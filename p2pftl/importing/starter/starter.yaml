@@ -1,7 +1,7 @@
 # A p2pftl scenario. Check it:  p2pftl validate NAME.yaml     See what it would do:  p2pftl plan NAME.yaml
 # Run it:  p2pftl run NAME.yaml     Change a key for one run:  p2pftl run NAME.yaml --set rounds=20
 # Compare methods:  p2pftl compare NAME.yaml --methods gossip,fedavg,local,pooled
-name: NAME
+name: "NAME"
 seed: 7                       # seed of all random numbers: the same seed gives the same result
 rounds: 10                    # in each round, every twin trains, sends its model and merges others
 method: gossip                # no server; also gossip_exact, gossip_robust, fedavg, fedprox, scaffold, clustered, hybrid, local, pooled

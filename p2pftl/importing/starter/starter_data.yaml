@@ -1,7 +1,7 @@
 # A p2pftl scenario for your own data. See what it would do:  p2pftl plan $name.yaml
 # Run it:  p2pftl run $name.yaml     Change a key for one run:  p2pftl run $name.yaml --set rounds=10
 # Compare methods:  p2pftl compare $name.yaml --methods $method,fedavg,local,pooled
-name: $name
+name: "$name"
 seed: 7       # the same seed gives the same result
 rounds: $rounds    # $rounds_reason
 
