@@ -31,7 +31,7 @@ from p2pftl.hospital.membership.site import create_site
 from p2pftl.scenario.load import load_scenario
 from tests.support.cli.app import app
 from tests.support.hospital.nodes import SCENARIO, write_pictures
-from tests.support.project.markdown import ROOT, blocks, commands, rows, section, text_of
+from tests.support.project.markdown import ROOT, blocks, commands, follow, rows, section, text_of
 
 PAGES = (
     "README.md",
@@ -46,7 +46,9 @@ GENERATED = (
 SCRIPTS = {"optuna_search"}  # no policies; tests/project/test_search.py runs it
 EXAMPLES = sorted({page.stem for page in (ROOT / "examples").glob("[!_]*.py")} - SCRIPTS)
 # pages whose commands need more than this process -> the file with the test that runs them
+FIRST_TUTORIAL = "docs/tutorials/first-network.md"
 RUN_ELSEWHERE = {
+    FIRST_TUTORIAL: "tests/project/test_docs.py",
     "docs/tutorials/own-images.md": "tests/project/test_distribution.py",
     "docs/tutorials/three-hospitals.md": "tests/project/test_docs_live.py",
     "docs/how-to/node.md": "tests/project/test_docs_live.py",
@@ -66,6 +68,8 @@ SMALL = (
 )
 # start of a command -> options that make it quick
 SHORTENED = {
+    "p2pftl run first.yaml": "--executor local",
+    "p2pftl run first.yaml --set rounds=2000": "--set rounds=2",
     "p2pftl run example.yaml": "--executor local",
     "p2pftl run scenarios/private.yaml": "--executor local --set rounds=1 --set data.patients=16",
     "p2pftl run scenarios/attack.yaml": "--executor local --set rounds=2",
@@ -181,6 +185,29 @@ def test_documented_commands_and_python_snippets_run(
                 assert line in output, output
 
 
+@pytest.mark.slow
+def test_first_tutorial_runs_step_by_step_and_gives_its_scores(docs_folder: Path) -> None:
+    output = "".join(map(carry_out, follow(FIRST_TUTORIAL, docs_folder)))
+    for block in blocks(FIRST_TUTORIAL):
+        assert block.about != "output" or block.text in output
+
+    def read_auroc(run: str) -> float:
+        summary = json.loads((docs_folder / "runs" / run / "summary.json").read_text())
+        return float(summary["headline"]["score"][0])
+
+    for run, stated in {"graph": 0.94, "hybrid": 0.97, "block": 0.91}.items():
+        assert read_auroc(run) == pytest.approx(stated, abs=0.02), run
+    means = {
+        method: sum(read_auroc(f"methods/{method}/seed-{seed}") for seed in (1, 2, 3)) / 3
+        for method in ("local", "gossip", "hybrid")
+    }
+    assert means["gossip"] - means["local"] == pytest.approx(0.2, abs=0.05)
+    assert means["hybrid"] - means["gossip"] == pytest.approx(0.02, abs=0.015)
+    refusal = CliRunner().invoke(app, ["run", "first.yaml", "--set", "aggregator=median"])
+    assert refusal.exit_code == 2
+    assert "E130" in refusal.output
+
+
 def list_readme_examples() -> list[str]:
     """Return the README's commands that need only the files that it shows."""
     return [line for line in commands("README.md") if "example" in line]
@@ -225,7 +252,7 @@ def test_documented_yaml_blocks_are_valid_configs(
 ) -> None:
     save_files(page, docs_folder)
     for block in blocks(page):
-        if block.language != "yaml":
+        if block.language != "yaml" or block.about.startswith("append="):  # see `follow`
             continue
         if block.about == "site":
             create_site(

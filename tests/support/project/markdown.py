@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,11 +33,24 @@ def blocks(page: str) -> list[Block]:
 
 def commands(page: str) -> list[str]:
     """Return the commands of a page's console blocks. Lines without a prompt are output."""
-    lines = []
+    return [command for block in blocks(page) for command in _list_commands(page, block)]
+
+
+def follow(page: str, folder: Path) -> Iterator[str]:
+    """Save and extend a page's files in `folder`, and yield its p2pftl commands in between."""
     for block in blocks(page):
-        if block.language == "console":
-            assert block.text.startswith("$ "), f"{page}: a console block must begin with a command"
-            lines += [line for line in block.text.splitlines() if line.startswith("$ ")]
+        action, _, name = block.about.partition("=")
+        if action in ("save", "append"):
+            with open(folder / name, "w" if action == "save" else "a", encoding="utf-8") as file:
+                file.write(block.text)
+        yield from (line for line in _list_commands(page, block) if line.startswith("p2pftl "))
+
+
+def _list_commands(page: str, block: Block) -> list[str]:
+    if block.language != "console":
+        return []
+    assert block.text.startswith("$ "), f"{page}: a console block must begin with a command"
+    lines = [line for line in block.text.splitlines() if line.startswith("$ ")]
     return [line.removeprefix("$ ").partition("  #")[0].strip() for line in lines]
 
 
