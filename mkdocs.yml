@@ -27,6 +27,7 @@ theme:
       toggle: {icon: material/weather-sunny, name: Light}
 
 markdown_extensions:
+  - md_in_html
   - pymdownx.highlight
   - pymdownx.superfences
   - toc: {permalink: true, toc_depth: 3}
@@ -49,11 +50,11 @@ plugins:
 nav:
   - Start:
       - Home: index.md
-      - concepts/overview.md
-      - tutorials/own-images.md
-      - tutorials/three-hospitals.md
-  - Researcher:
       - how-to/install.md
+      - tutorials/first-network.md
+      - tutorials/own-images.md
+      - concepts/overview.md
+  - Guides:
       - Prepare data:
           - how-to/data.md
           - how-to/folders.md
@@ -64,47 +65,32 @@ nav:
           - how-to/radiographs.md
       - Simulate:
           - how-to/pretrained.md
+          - how-to/networks.md
+          - how-to/runs.md
           - how-to/segment.md
           - how-to/detect.md
-          - how-to/networks.md
           - how-to/attacks.md
-          - how-to/runs.md
+          - how-to/privacy.md
           - how-to/cluster.md
       - Use the results:
           - how-to/evaluate.md
           - how-to/compare.md
-          - how-to/joining.md
           - how-to/predict.md
+          - how-to/joining.md
+      - Model a scanner:
+          - concepts/scanner-twin.md
+          - how-to/monitor-scanner.md
+          - how-to/match-scanner.md
+          - how-to/rescan.md
       - Program:
           - how-to/python.md
           - how-to/own-project.md
           - how-to/flower.md
           - how-to/extend.md
           - how-to/algorithm.md
-  - Hospital engineer:
-      - Set up:
-          - how-to/privacy.md
-          - how-to/node.md
-          - how-to/backup.md
-          - how-to/pacs.md
-      - Operate:
-          - how-to/daily-operation.md
-          - how-to/pull.md
-          - how-to/experiments.md
-          - how-to/publish.md
-  - Physicist:
-      - how-to/monitor-scanner.md
-      - how-to/match-scanner.md
-      - how-to/rescan.md
-  - Concepts:
-      - concepts/architecture.md
-      - concepts/scenarios.md
-      - concepts/methods.md
-      - concepts/live.md
-      - concepts/secure-sum.md
-      - concepts/scanner-twin.md
   - Results:
       - results/index.md
+      - results/faults.md
       - results/quickstart.md
       - results/scanner-twins.md
       - results/kernels.md
@@ -113,7 +99,6 @@ nav:
       - results/segmentation.md
       - results/universal.md
       - results/two-stage.md
-      - results/faults.md
       - results/defences.md
       - results/privacy.md
       - results/rescan.md
@@ -121,18 +106,39 @@ nav:
       - results/unlike.md
       - results/forgers.md
       - performance.md
-  - security.md
+  - Hospital (experimental):
+      - concepts/live.md
+      - tutorials/three-hospitals.md
+      - Set up:
+          - how-to/node.md
+          - how-to/backup.md
+          - how-to/pacs.md
+      - Operate:
+          - how-to/daily-operation.md
+          - how-to/pull.md
+          - how-to/experiments.md
+          - how-to/publish.md
+      - security.md
   - Reference:
       - reference/glossary.md
       - reference/commands.md
       - reference/scenario-keys.md
       - reference/methods.md
+      - reference/data.md
+      - reference/networks.md
+      - reference/scores.md
+      - reference/model-files.md
+      - reference/run-folder.md
       - reference/api.md
       - reference/policies.md
-      - reference/run-folder.md
       - reference/model-card.md
       - reference/errors.md
       - reference/error-messages.md
-  - Project:
-      - contributing.md
-      - changelog.md
+      - Concepts:
+          - concepts/scenarios.md
+          - concepts/methods.md
+          - concepts/architecture.md
+          - concepts/secure-sum.md
+      - Project:
+          - contributing.md
+          - changelog.md

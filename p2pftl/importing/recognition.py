@@ -311,7 +311,7 @@ def _check_options_are_used(
     sources = {"detection": ("coco_boxes", "dicom_boxes"), "segmentation": ("volumes",)}
     if options.task in sources and data.use not in sources[options.task]:
         labels = "masks" if options.task == "segmentation" else "boxes"
-        fix = STATE_THE_PATHS if labels == "masks" else "docs/how-to/folders.md shows the layouts"
+        fix = STATE_THE_PATHS if labels == "masks" else "docs/reference/data.md shows the layouts"
         problem = f"found no {labels} that could be paired with the images"
         raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
     used = [name for table in tables if Path(table.name) in data.tables for name in table.columns]

@@ -1,7 +1,7 @@
 """The types of a model card, the JSON metadata in a saved model file.
 
 mypy checks the code that reads a card against these types, and pydantic checks an untrusted file
-against them. The keys are explained in docs/how-to/predict.md.
+against them. The keys are explained in docs/reference/model-files.md.
 """
 
 from typing import Annotated, Any, Literal, NotRequired

@@ -80,7 +80,7 @@ class Model:
         C is 3 (RGB) for a model that was trained in colour, else 1.
         A network that was trained on PyTorch datasets takes their items instead.
         Your own network keeps its class, the keys of its `state_dict` and its number types.
-        See docs/how-to/predict.md for the output of each task.
+        See docs/reference/model-files.md for the output of each task.
         """
         return self._trained.users_network
 

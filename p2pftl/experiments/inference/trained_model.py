@@ -58,7 +58,7 @@ class TrainedModel:
     """A model that a twin has trained.
 
     Attributes:
-        card: the model card stored in the file; see docs/how-to/predict.md
+        card: the model card stored in the file; see docs/reference/model-files.md
         device: where `forward` computes. `network` stays on the CPU for exports, saliency maps
             and the self-check.
     """

@@ -9,7 +9,7 @@ variants tested against the baseline, Holm's correction doubles it to 0.07, and 
 "undecided".
 
 A verdict other than "undecided" needs a corrected p below `ALPHA`, and either `MIN_SEEDS` seeds or
-cross-validation. Each method is cited where it is used. See also docs/how-to/compare.md.
+cross-validation. Each method is cited where it is used. See also docs/reference/scores.md.
 """
 
 from __future__ import annotations
