@@ -67,6 +67,7 @@ from p2pftl.twin.settings import PANEL_SIZE, ProtocolSettings
 
 POOLED_TWIN = "pool"
 SAMPLED_ROUNDS = 16
+MIN_PANEL_CASES = 1000  # test cases, which measure an accuracy to within 3 points
 # Maximum number of images from which a task derives its settings.
 MAX_EXAMPLES = 1000
 MAX_SYNTHETIC_EXAMPLES = 32  # lower, because synthetic images must be rendered first
@@ -299,6 +300,8 @@ class Federation:
             max_samples={name: studies * len(shard.train) for name, shard in self.shards.items()},
             sampling=sampling,
             panel=self._draw_panel(),
+            panel_sites=self._draw_panel_sites(),
+            can_stop_early=scenario.stop is not None,
             threads=scenario.compute.threads,
             absent_rounds=self.simulated_network.list_absent_rounds(),
             cloud_overrules_gossip=bool(
@@ -328,6 +331,27 @@ class Federation:
         honest = sorted({*self.topology.names} - {*list_attackers(self.scenario.attacks)})
         order = make_generator(self.scenario.seed, "panel").permutation(honest)
         return frozenset(order[:PANEL_SIZE].tolist())
+
+    def _draw_panel_sites(self) -> tuple[str, ...]:
+        """Draw the sites whose test data draw the curves, or return () for the whole test set.
+
+        Sites are drawn until there are `PANEL_SIZE` of them, with `MIN_PANEL_CASES` test cases. A
+        panel is used only if it halves the work, and never for a test set that belongs to no site.
+        """
+        tests = {name: shard.own_test for name, shard in self.shards.items() if shard.own_test}
+        if len(tests) < 2 * PANEL_SIZE or self._draw_panel() is None or not self.twins_are_sites:
+            return ()
+        if any(one.split == "test" and not (one.site or one.scanner) for one in self.test_samples):
+            return ()
+        order = make_generator(self.scenario.seed, "panel sites").permutation(sorted(tests))
+        sites: list[str] = []
+        cases = 0
+        for site in order.tolist():
+            if len(sites) >= PANEL_SIZE and cases >= MIN_PANEL_CASES:
+                break
+            sites.append(site)
+            cases += len(self.list_cases(tests[site]))
+        return tuple(sorted(sites)) if 2 * cases <= len(self.test_cases) else ()
 
     def _plan_sampling(self) -> ClientSampling | None:
         """Return the server's sampling of twins, or None if all take part.

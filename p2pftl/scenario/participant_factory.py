@@ -16,6 +16,7 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.core.events.learning import PANEL_TEST
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.plugins.policy_files import PolicyFile
 from p2pftl.data.acquisition_settings import AcquisitionSettings
@@ -199,6 +200,8 @@ class ParticipantFactory:
         test = next(iter(self.shards.values())).test
         cohorts = {"train": self._read_samples(()), "validation": self._read_samples(())}
         cohorts["test"] = self._make_test_set("test common", lambda: self.read_samples(CLOUD, test))
+        if self.settings.panel_sites:
+            cohorts[PANEL_TEST] = self._read_panel_test(CLOUD, "common")
         return replace(self, previews=None).build_task(CLOUD, cohorts)
 
     def _build_twin(self, name: str) -> Twin:
@@ -263,6 +266,8 @@ class ParticipantFactory:
         )
         if not self.own_classes:
             cohorts["own_test"] = self.read_samples(name, shard.own_test)
+        if self.settings.panel_sites:
+            cohorts[PANEL_TEST] = self._read_panel_test(name, test_set)
         if policy := self.scenario.public_predictions:
             read = partial(read_distillation_images, policy, self.source)
             cohorts[PUBLIC_SPLIT] = self._make_once("public images", read)
@@ -277,6 +282,15 @@ class ParticipantFactory:
             make_test = partial(trigger.make_trigger_test, cohorts["test"])
             cohorts["backdoor_test"] = self._make_test_set(f"backdoor test {test_set}", make_test)
         return cohorts
+
+    def _read_panel_test(self, name: str, test_set: str) -> Cohort:
+        """Return the test images of the panel of sites, with the class order of `test_set`."""
+
+        def read() -> Cohort:
+            tests = (self.shards[site].own_test for site in self.settings.panel_sites)
+            return self.read_samples(name, tuple(sample for test in tests for sample in test))
+
+        return self._make_test_set(f"panel test {test_set}", read)
 
     def _read_released_test(self, name: str, cohorts: Mapping[str, Cohort]) -> Cohort:
         """Return a twin's own test images, with the patients that the ledger charges."""

@@ -238,6 +238,8 @@ class Plan(Federation):
             timing["round_incidents"] = round_incidents
         if panel := self.settings.panel:
             timing["panel"] = sorted(panel)
+        if panel_sites := self.settings.panel_sites:
+            timing["panel_sites"] = list(panel_sites)
         if self.deadline_warnings:
             timing["deadline_warnings"] = self.deadline_warnings
         return {

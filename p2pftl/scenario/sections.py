@@ -137,7 +137,8 @@ class EvaluateSection(Component):
 
     Attributes:
         every: number of rounds between evaluations. Of more than 16 twins, only a fixed panel of 16
-            is tested before the last round
+            is tested before the last round. With 32 sites or more and a large test set, it is
+            tested on a fixed panel of sites
         lead: the test patients of the headline result: each site's "own", those of "all" sites, or
             those of the "left_out" sites. "auto" is "own" if the twins are true sites or unlike
             simulated scanners, and "all" for a partition such as iid or dirichlet. With "auto",

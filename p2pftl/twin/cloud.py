@@ -13,6 +13,7 @@ from typing import ClassVar
 import numpy as np
 
 from p2pftl.core import events
+from p2pftl.core.events.learning import PANEL_TEST
 from p2pftl.core.params import (
     MEMBER_COUNT,
     ParameterLayout,
@@ -509,7 +510,8 @@ class Cloud:
         """Return the test metrics of the cloud's model if an evaluation is due.
 
         Evaluation happens at the last aggregation before each evaluation of the twins, and at the
-        end of the run. The result is empty if the cloud keeps several models.
+        end of the run. The result is empty if the cloud keeps several models. Scores on a panel of
+        sites have names such as "panel_test_accuracy".
         """
         is_known = np.isfinite(self.model)
         if self.task is None or not is_known.any():
@@ -521,10 +523,13 @@ class Cloud:
         if not is_last and rounds_to_evaluation >= self.cloud_settings.every:
             return {}
         model = np.where(is_known, self.model, self.task.initial_parameters())
+        may_be_last = is_last or self.settings.can_stop_early
+        split = PANEL_TEST if self.settings.panel_sites and not may_be_last else "test"
         with use_threads(self.settings.threads):
-            scores = drop_non_finite_scores(self.task.score(model, "test", CurrentData(), number))
+            scores = drop_non_finite_scores(self.task.score(model, split, CurrentData(), number))
+        prefix = f"{PANEL_TEST}_" if split == PANEL_TEST else ""
         keys = self.settings.metrics.keys
-        return {key: float(scores[key]) for key in keys if scores.get(key) is not None}
+        return {prefix + key: float(scores[key]) for key in keys if scores.get(key) is not None}
 
     def send_models(
         self, t: float, models: Mapping[str, Vector], declined: Set[str] = frozenset()

@@ -159,9 +159,9 @@ def score_twin_model(
     settings: ProtocolSettings,
     splits: Sequence[str],
 ) -> Iterator[Event]:
-    """Score a twin's model on its own "validation" studies, or on the "test" images, or on both.
+    """Score a twin's model on `splits`; see `Scored`.
 
-    The scores on the test images of all sites also hold the metrics of the other test sets.
+    The scores on test images also hold the metrics of the other test sets.
 
     After the last round, also yield the predictions for each test image if the settings ask for
     them.
@@ -179,7 +179,7 @@ def score_twin_model(
         # Add the metrics that are defined on other test sets, unless this split has no scores.
         wanted_metrics = list(settings.metrics) if metrics else []
         for metric in wanted_metrics:
-            if metric.test and split == "test":
+            if metric.test and split != "validation":
                 scores = known.get(metric.test) or score(f"{metric.test}_test")
                 metrics[metric.key] = drop_non_finite_scores(scores).get(metric.tested_key)
             elif metric.test and metric is settings.metrics.leading:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from p2pftl.core.events.learning import PANEL_TEST
 from p2pftl.core.metrics import MetricSet
 from p2pftl.core.params import ParameterLayout
 from p2pftl.learning.algorithms.interfaces import LocalAlgorithm
@@ -80,6 +81,9 @@ class ProtocolSettings:
         shares_test_scores: whether the twin's test patients take part in `privacy.evaluate`
         threads: number of threads for training and scoring
         panel: the only twins that are tested before the last round, or None for all
+        panel_sites: the sites whose test data draw the curves, as the split "panel_test". The
+            whole test set is then scored only after the last round. Empty if it draws the curves.
+        can_stop_early: whether the run may end before `rounds`, when a score no longer improves
         unsampled_sleep: whether twins sleep while `sampling` does not need them; see
             `p2pftl.twin.absence`. A part of each round's sample then replaces the panel.
     """
@@ -121,6 +125,8 @@ class ProtocolSettings:
     has_strict_filter: bool = False
     threads: int = 1
     panel: frozenset[str] | None = None
+    panel_sites: tuple[str, ...] = ()
+    can_stop_early: bool = False
     unsampled_sleep: bool = False
 
     def is_absent(self, twin: str, round: int) -> bool:
@@ -141,11 +147,15 @@ class ProtocolSettings:
 
     def list_scored_splits(self, twin: str, round: int) -> tuple[str, ...]:
         """Return the splits on which a twin scores its model after `round`."""
-        if self.ends_cycle(round):
-            return "validation", "test"
-        if (round + 1) % self.evaluate or not self.is_awake(twin, round):
+        is_last = self.ends_cycle(round)
+        if not is_last and ((round + 1) % self.evaluate or not self.is_awake(twin, round)):
             return ()
-        return ("validation", "test") if self.is_in_panel(twin, round) else ("validation",)
+        splits = ["validation"]
+        if self.is_in_panel(twin, round):
+            splits.append(PANEL_TEST if self.panel_sites else "test")
+        if is_last and "test" not in splits:
+            splits.append("test")
+        return tuple(splits)
 
     def is_in_panel(self, twin: str, round: int) -> bool:
         """Return whether a twin is tested if there is an evaluation after `round`."""

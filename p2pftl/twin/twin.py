@@ -703,13 +703,14 @@ class Twin:
         self.exchange.conclude(t)
         if self.completed:
             self._finish_model(t, last)
-        self._score_model(t, last, ("validation", "test"))
+        self._score_model(t, last, self.settings.list_scored_splits(self.name, last))
         self._retire(t)
 
     def _leave(self, t: float) -> None:
-        """Retire before the end. Outside the panel, this is the twin's only chance of a test."""
+        """Retire before the end. With a panel, this may be the twin's only chance of a test."""
         is_untested = 0 < self.completed < self.settings.rounds
-        if is_untested and not self.settings.is_in_panel(self.name, self.completed - 1):
+        is_in_panel = is_untested and self.settings.is_in_panel(self.name, self.completed - 1)
+        if is_untested and (self.settings.panel_sites or not is_in_panel):
             self._score_model(t, self.completed - 1, ("test",))
         self._retire(t)
 

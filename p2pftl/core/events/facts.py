@@ -259,6 +259,7 @@ class StoredPlanInfo(TypedDict, total=False):
     exchange: bool
     duration: float
     panel: Sequence[str]
+    panel_sites: Sequence[str]
     unequal_shares: str
     loss_limit: LossLimit
     source: SourceTaskInfo

@@ -10,6 +10,8 @@ from p2pftl.core.events.base import Event
 
 MAX_PREDICTION_BYTES = 1 << 26  # bytes of all `PredictionsRecorded` events of a run
 
+PANEL_TEST = "panel_test"
+
 
 @dataclass(frozen=True, kw_only=True)
 class TwinReady(Event):
@@ -128,7 +130,7 @@ class Scored(Event):
     """A twin's model was scored.
 
     Attributes:
-        split: "validation" or "test"
+        split: "validation", "test", or `PANEL_TEST` for the test data of a few of many sites
         metrics: the metrics that the plan declares, None if undefined, and what a task adds, such
             as the confusion matrix (rows are true classes, columns predicted ones)
     """

@@ -101,7 +101,8 @@ class Run:
     def curves(self) -> DataFrame:
         """A table of all scores: round (from 1), virtual_time (s), twin, split, metric, value.
 
-        `split` is train (the loss, and the numbers that `train` returns), validation or test.
+        `split` is train (the loss, and the numbers that `train` returns), validation or test. With
+        many sites, it is panel_test for scores on the panel of sites that draws the curves.
         """
         rows = []
         for _, event in event_log.read_events(self.path / event_log.EVENTS_FILE):

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
 from contextlib import suppress
 from statistics import fmean
 from typing import TYPE_CHECKING
 
+from p2pftl.core.events.learning import PANEL_TEST
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import find_feature_folder
@@ -104,6 +105,7 @@ def _sum_twin_seconds(
     evaluation = defaultdict[str, float](float)
     scenarios = {name: plan.scenario.for_twin(name) for name in plan.shards}
     left_out = plan.left_out_samples
+    panel = [one for site in plan.settings.panel_sites for one in plan.shards[site].own_test]
     for round in range(plan.scenario.rounds):
         training_plan = plan.transfer.plan(round, plan.layout)
         for name, shard in plan.shards.items():
@@ -114,7 +116,11 @@ def _sum_twin_seconds(
                 if own.public_predictions:
                     images = count_processed_images(own, training_plan, len(shard.train))
                 training[name] += cost.training.predict_seconds(images)
-            sets = {"validation": [shard.validation], "test": [shard.test, left_out]}
+            sets: dict[str, list[Sized]] = {
+                "validation": [shard.validation],
+                "test": [shard.test, left_out],
+                PANEL_TEST: [panel, left_out],
+            }
             for split in plan.settings.list_scored_splits(name, round):
                 sizes = map(len, filter(None, sets[split]))
                 evaluation[name] += sum(map(cost.evaluation.predict_seconds, sizes))

@@ -116,7 +116,7 @@ class RunHistory:
 
     Attributes:
         scores: split -> twin -> values of the headline metric
-        test_scores: key of a metric -> twin -> its values on the test set, only for the panel
+        test_scores: key of a metric -> twin -> its values on the test set, only for the panels
         attacker_scores: like `test_scores`, for scripted attackers, which all other curves exclude
         predictions: twin -> test predictions of its final model, if they were recorded
         losses: twin -> training losses
@@ -251,16 +251,16 @@ class RunHistory:
     def _add_score(self, event: events.Scored) -> None:
         if self.last_state.get_participant(event.twin).is_remote:  # tested on other patients
             return
-        if event.split == "test" and not self.last_state.facts.is_in_panel(event.twin):
-            return  # a curve would jump where the other twins join it
+        is_test = event.split != "validation"
+        if is_test and not self.last_state.facts.draws_test_curves(event.twin, event.split):
+            return  # a curve would jump where the other twins or sites join it
         number = self.last_state.round_number(event.round)
         value = event.metrics.get(self.last_state.headline_metric.key)
         is_honest = event.twin not in self.last_state.attackers
         if value is not None and is_honest:
-            self.scores.setdefault(event.split, defaultdict(list))[event.twin].append(
-                CurvePoint(event.t, number, float(value))
-            )
-        if event.split != "test":
+            curve = self.scores["test" if is_test else "validation"][event.twin]
+            curve.append(CurvePoint(event.t, number, float(value)))
+        if not is_test:
             return
         curves = self.test_scores if is_honest else self.attacker_scores
         for key in self.last_state.metrics.keys:

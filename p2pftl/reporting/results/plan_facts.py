@@ -23,6 +23,7 @@ from p2pftl.core.events.facts import (
     SourceTaskInfo,
     TopologyInfo,
 )
+from p2pftl.core.events.learning import PANEL_TEST
 
 Plain = Mapping[str, Any]
 _Facts = TypeVar("_Facts", "TwinPlanInfo", "PlanInfo")
@@ -70,6 +71,7 @@ class PlanInfo:
         exchange: False in the local-only baseline
         duration: virtual seconds after which the run ends even if rounds are left
         panel: the only twins that are tested before the last round; empty if all are
+        panel_sites: the only sites whose test data draw the curves; empty if all do
         unequal_shares: a note if push-sum cannot give all twins the same weight
         attacks: scripted attacker -> names of its attacks
         robustness: the sentences `tolerates`, `warnings` and `stranded`
@@ -91,6 +93,7 @@ class PlanInfo:
     exchange: bool = True
     duration: float | None = None
     panel: Sequence[str] = ()
+    panel_sites: Sequence[str] = ()
     unequal_shares: str = ""
     loss_limit: LossLimit | None = None
     source: SourceTaskInfo = field(default_factory=SourceTaskInfo)
@@ -122,9 +125,16 @@ class PlanInfo:
         """Whether twins sleep while they are not sampled, so that each round scores others."""
         return bool(self.cloud and self.cloud.get("others_sleep"))
 
-    def is_in_panel(self, twin: str) -> bool:
-        """Return whether a twin's test scores are part of the curves."""
-        return not self.panel or twin in self.panel
+    def draws_test_curves(self, twin: str, split: str) -> bool:
+        """Return whether a twin's scores on `split` are part of the test curves."""
+        is_in_panel = not self.panel or twin in self.panel
+        return is_in_panel and split == (PANEL_TEST if self.panel_sites else "test")
+
+    def describe_panel_sites(self) -> str:
+        """Say on which sites the test curves are measured, or return "" if it is all sites."""
+        if not self.panel_sites:
+            return ""
+        return f"a random panel of {len(self.panel_sites)} of the {len(self.twins)} sites"
 
     def describe_panel(self) -> str:
         """Say which twins the test curves show, or return "" if they show all."""

@@ -700,9 +700,9 @@ class RunState:
         if event.split == "test":
             row.tested_after = self.round_number(event.round)
         is_judged = event.twin not in self.attackers and not row.is_remote
-        if is_judged and event.split != "test":
+        if is_judged and event.split == "validation":
             self._validation.setdefault(event.round, {})[event.twin] = event.metrics
-        elif is_judged and self.facts.is_in_panel(event.twin):
+        elif is_judged and self.facts.draws_test_curves(event.twin, event.split):
             key = self.metrics.leading.key
             self._tests.setdefault(event.round, {})[event.twin] = {key: event.metrics.get(key)}
         if not (row.is_remote and self.local_twin_statuses):

@@ -131,6 +131,7 @@ class RunResult:
         headline: the metric of the run's headline
         benefit: each site's scores with and without the others, as in summary.json
         labelled_patients: number of each twin's training and validation patients
+        panel_metrics: the metrics whose `evaluations` are measured on a panel of sites
     """
 
     variant: str
@@ -150,6 +151,7 @@ class RunResult:
     test_train_ratio: float = 0.0
     partial_scores: Mapping[str, PerCaseScores] = field(default_factory=dict)
     suspects: frozenset[str] = frozenset()
+    panel_metrics: frozenset[str] = frozenset()
     epsilon: float = 0.0
     findings: Sequence[Sequence[Finding]] = ((),)
     confounding: SiteConfounding | None = None
@@ -283,6 +285,9 @@ def collect_run_result(
         test_train_ratio=0.0 if record.synthetic else _compute_test_train_ratio(facts),
         partial_scores=average_scores_over_twins(test_scores, facts.data.get("test_patients", ())),
         suspects=frozenset(record.state.suspicion.suspects),
+        panel_metrics=frozenset(
+            metric.key for metric in record.metrics if facts.panel_sites and not metric.test
+        ),
         epsilon=record.state.epsilon,
         findings=[record.findings],
         confounding=record.confounding,

@@ -80,9 +80,10 @@ def _measure_time_to_target(
         return middle if math.isfinite(middle) else None
 
     last_rounds = [line[-1].round for run in runs if (line := run.evaluations.get(metric))]
+    is_on_panel = any(metric in run.panel_metrics for run in runs)
     return TimeToTarget(
         name,
-        target,
+        f"{target}, on a panel of sites" if is_on_panel else target,
         reached=len(evaluations),
         runs=len(reached),
         rounds=compute_median([evaluation.round for evaluation in evaluations]),

@@ -116,6 +116,9 @@ def format_charts_json(results: ComparisonResults, metric: str) -> str:
         notes.append(str(results.selected_twins))
     unequal = ["* unequal conditions"] if results.unequal_variants else []
     charts = build_charts(results, metric)
+    runs = [run for own in results.runs_by_variant.values() for run in own.values()]
+    has_panel = any(run.panel_metrics for run in runs)
+    curve_notes = ["curves on a panel of sites"] if has_panel else []
     first = (
         (f"{results.headline_metric.key}_by_variant", charts.means),
         ("grid", charts.grid),
@@ -125,7 +128,11 @@ def format_charts_json(results: ComparisonResults, metric: str) -> str:
         {
             "name": make_file_name(name),
             "title": figure.title,
-            "note": ", ".join(notes if name in charts.matrices else notes + unequal),
+            "note": ", ".join(
+                notes
+                + ([] if name in charts.matrices else unequal)
+                + (curve_notes if name in charts.curves else [])
+            ),
             "kind": type(figure.chart).__name__,
             "content": vars(figure.chart),
         }

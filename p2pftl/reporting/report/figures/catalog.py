@@ -92,7 +92,17 @@ def _list_notes(run: RunRecord, *more: str) -> list[str]:
 
 
 def _name_test_score(run: RunRecord, key: str) -> str:
-    return "Test" + run.state.format_score_title("test", key).removeprefix("test")
+    title = "Test" + run.state.format_score_title("test", key).removeprefix("test")
+    return title.replace("all sites", "a panel of sites") if run.facts.panel_sites else title
+
+
+def _describe_panels(run: RunRecord, key: str) -> str:
+    """Return the end of a test curve's title, which says if it leaves out twins or sites."""
+    twins = run.facts.describe_panel()
+    sites = run.facts.describe_panel_sites()
+    text = f", for {twins}" if twins else ""
+    has_own_test_set = bool(run.state.metrics[key].test)
+    return f"{text}, tested on {sites}" if sites and not has_own_test_set else text
 
 
 def name_training_figure(metric: str) -> str:
@@ -123,11 +133,9 @@ def _list_curves(run: RunRecord) -> Charts:
     clock = run.state.time_axis_label
     marks = [(span.start, span.number) for span in spans]
     no_transfer = run.no_transfer or RunHistory()
-    tested = run.facts.describe_panel()
-    panel = f", for {tested}" if tested else ""
     by_time = aggregate_by_round_end if run.facts.has_sleepers else aggregate_by_time
     for name, title, own, baseline in curves:
-        whose = panel if name in history.test_scores else ""
+        whose = _describe_panels(run, name) if name in history.test_scores else ""
         if by_round := aggregate_by_round(own):
             lines = _extract_lines(own, "round"), aggregate_by_round(baseline)
             bands = aggregate_by_round(no_transfer.test_scores.get(name, {}))
@@ -145,7 +153,7 @@ def _list_curves(run: RunRecord) -> Charts:
         level = [replace(band, x=x) for band in last for x in (bands[0].x, bands[-1].x)]
         label = "MB sent by this site" if run.site else "MB sent by all together"
         chart = CurveChart(f"{split.capitalize()} {lead.title}", label, bands, {}, level)
-        whose = panel if split == "test" else ""
+        whose = _describe_panels(run, lead.key) if split == "test" else ""
         yield f"{lead.key}_by_bytes", f"Mean {split} {lead.title} against bytes sent{whose}", chart
 
 

@@ -143,6 +143,8 @@ def _list_overview(
     yield "tests", format_test_sets(facts.data)
     if panel := facts.describe_panel():
         yield "test curves", f"{panel}; all are tested after the last round"
+    if sites := facts.describe_panel_sites():
+        yield "curves' data", f"{sites}; the results use all sites"
     if confounding := assess_site_confounding(facts.data.get("site_labels", {})):
         yield "sites", confounding.describe("is measured by the run")
     if "backbone" in facts.model:
