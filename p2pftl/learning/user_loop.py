@@ -92,31 +92,43 @@ def train_with_function(
     return TrainingResult(vector, loss, samples, len(batches), trained, state, numbers)
 
 
+@dataclass(frozen=True)
+class EvaluationSet:
+    """The items for one call of the user's function `evaluate`, which are those of one site.
+
+    Attributes:
+        key: names these items in every cohort and process of a run. Empty if they have no such
+            name, or if their random transforms may depend on the rest of the cohort.
+    """
+
+    dataset: Any
+    collate_fn: Any
+    settings: LoaderSettings
+    key: tuple[object, ...] = ()
+
+
 def evaluate_with_function(
     function: Callable[[nn.Module, DataLoader[Any]], object],
     model: FlatModule,
     vector: Vector,
     cohort: Cohort,
-    batch: int,
-) -> Iterator[tuple[object, int]]:
-    """Yield the result of `function(network, loader)` for each site's data set, with its size.
+    items: EvaluationSet,
+) -> object:
+    """Return the result of `function(network, loader)` for one site's items of a cohort.
 
     The network has the parameters `vector`, and is in evaluation mode. Gradients are off, and the
     loader keeps the items' order.
 
-    Args:
-        batch: the batch size for items that were not given in a `DataLoader`
-
     Raises:
         ScenarioError: E140 if the function fails
     """
-    for dataset, collate_fn, settings in _list_evaluation_sets(model, cohort, batch):
-        batches = split_as_loader(len(dataset), settings.batch_size, drop_last=settings.drop_last)
-        with _isolate(model, cohort, 0, "task.evaluate") as activity, torch.no_grad():
-            sampler = _Batches(len(dataset), batches, replace(settings, shuffle=False), activity)
-            loader = _RoundLoader(dataset, batch_sampler=sampler, collate_fn=collate_fn)
-            result = function(_copy_network(model, vector, ()), loader)
-        yield result, len(dataset)
+    count = len(items.dataset)
+    settings = replace(items.settings, shuffle=False)
+    batches = split_as_loader(count, settings.batch_size, drop_last=settings.drop_last)
+    with _isolate(model, cohort, 0, "task.evaluate") as activity, torch.no_grad():
+        sampler = _Batches(count, batches, settings, activity)
+        loader = _RoundLoader(items.dataset, batch_sampler=sampler, collate_fn=items.collate_fn)
+        return function(_copy_network(model, vector, ()), loader)
 
 
 @contextmanager
@@ -255,16 +267,20 @@ def _get_training_dataset(model: FlatModule, cohort: Cohort) -> tuple[Dataset[An
     return parts[0] if len(parts) == 1 else cohort.dataset, cohort.collate_fn
 
 
-def _list_evaluation_sets(
-    model: FlatModule, cohort: Cohort, batch: int
-) -> Iterator[tuple[Any, Any, LoaderSettings]]:
-    """Yield each site's items as a dataset, with its `collate_fn` and its batches."""
+def list_evaluation_sets(model: FlatModule, cohort: Cohort, batch: int) -> Iterator[EvaluationSet]:
+    """Yield each site's items of a cohort.
+
+    Args:
+        batch: the batch size for items that were not given in a `DataLoader`
+    """
     if not isinstance(cohort, DatasetCohort):
-        yield _ReadImages(cohort, model), default_collate, LoaderSettings(batch)
+        yield EvaluationSet(_ReadImages(cohort, model), default_collate, LoaderSettings(batch))
         return
     for source, dataset in cohort.split_by_source():
         settings = source.loader or LoaderSettings(batch)
-        if source.argument == "data" or len(dataset) < len(source.dataset):
+        is_whole = len(dataset) == len(source.dataset)
+        if source.argument == "data" or not is_whole:
             # `drop_last` was meant for other items than those that p2pftl has held out.
             settings = LoaderSettings(batch if source.argument == "data" else settings.batch_size)
-        yield dataset, source.collate_fn, settings
+        key = (source.name,) if is_whole else (source.name, *dataset.indices)
+        yield EvaluationSet(dataset, source.collate_fn, settings, () if cohort.is_random else key)

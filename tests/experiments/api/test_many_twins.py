@@ -120,3 +120,9 @@ def test_starting_twins_looks_at_each_test_sample_a_fixed_number_of_times(
     for sites in (5, 20):
         run_sites(sites, method="fedavg", rounds=1, out=f"run{sites}")
     assert 0 < hashed[20] <= 4 * hashed[5]
+
+
+def test_each_mean_scores_a_test_item_once_for_the_common_and_the_own_test_set() -> None:
+    sites = 4
+    _, scored = run_sites(sites, method="fedavg")
+    assert scored.total() == ROUNDS * sites * (1 + 2)

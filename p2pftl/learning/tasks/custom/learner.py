@@ -16,9 +16,9 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.data.datasets.cohort import DatasetCohort
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.flat_module import FlatModule
-from p2pftl.learning.result_cache import ResultCache
+from p2pftl.learning.result_cache import ResultCache, hash_model
 from p2pftl.learning.tasks.learner import Learner
-from p2pftl.learning.user_loop import evaluate_with_function
+from p2pftl.learning.user_loop import EvaluationSet, evaluate_with_function, list_evaluation_sets
 
 
 @dataclass(frozen=True)
@@ -48,17 +48,36 @@ class CustomLearner(Learner):
             return {}
         # A mean over batches depends on their size, which twins can choose differently.
         kind = "scores", self.training_config.batch
-        return self.results.test_once(kind, vector, cohort, partial(self._score, vector, cohort))
+        # The test sets overlap, as each site's own is a part of the common one.
+        shared_key = () if split == "validation" else (kind, hash_model(vector))
+        compute = partial(self._score, vector, cohort, shared_key)
+        return self.results.test_once(kind, vector, cohort, compute)
 
-    def _score(self, vector: Vector, cohort: Cohort) -> dict[str, float | None]:
-        function = self.evaluate.import_function()
-        batch = self.training_config.batch
-        results = evaluate_with_function(function, self.model, vector, cohort, batch)
-        sites = [(self._read_scores(result), items) for result, items in results]
+    def _score(
+        self, vector: Vector, cohort: Cohort, shared_key: tuple[object, ...]
+    ) -> dict[str, float | None]:
+        sites = [
+            (self._score_site(vector, cohort, items, shared_key), len(items.dataset))
+            for items in list_evaluation_sets(self.model, cohort, self.training_config.batch)
+        ]
         return {
             key: _average([(scores[key], items) for scores, items in sites])
             for key in self.monitored
         }
+
+    def _score_site(
+        self, vector: Vector, cohort: Cohort, items: EvaluationSet, shared_key: tuple[object, ...]
+    ) -> dict[str, float | None]:
+        """Return the scores on one site's items, which are kept in `results` if there are keys."""
+        key = (shared_key, items.key) if shared_key and items.key else None
+        scores: dict[str, float | None] | None = self.results.get(key) if key else None
+        if scores is None:
+            function = self.evaluate.import_function()
+            result = evaluate_with_function(function, self.model, vector, cohort, items)
+            scores = self._read_scores(result)
+            if key:
+                self.results.put(key, scores)
+        return scores
 
     def _read_scores(self, scores: object) -> dict[str, float | None]:
         fix = "return a dictionary with one number for each name in monitor, such as {'dice': 0.8}"
