@@ -13,6 +13,7 @@ the first training in it to the first in the next. The first round and the last 
 from __future__ import annotations
 
 import argparse
+import compileall
 import json
 import sys
 import tempfile
@@ -187,6 +188,8 @@ def main() -> None:
         options.error("the case gossip needs --base")
     if chosen.plot and TWINS not in chosen.cases:
         options.error("--plot needs the case twins")
+    # pip compiles Flower and the base. With PYTHONDONTWRITEBYTECODE, nothing compiles a checkout.
+    compileall.compile_dir(ROOT / "p2pftl", quiet=1)
     taken = environment()
     rows = []
     with tempfile.TemporaryDirectory() as name:
