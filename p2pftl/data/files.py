@@ -8,6 +8,7 @@ import re
 import stat
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 import numpy as np
@@ -34,11 +35,12 @@ def describe_file_by_position(root: str | Path, number: int, of: int) -> str:
 
 def natural_sort_key(text: str) -> tuple[tuple[int, int, str], ...]:
     """Return a sort key that puts "case 2" before "case 10"."""
-    return tuple(
-        (0, int(part), "") if part.isdecimal() else (1, 0, part)
-        for part in re.split(r"(\d+)", text)
-        if part
-    )
+    return tuple(map(_make_part_key, filter(None, re.split(r"(\d+)", text))))
+
+
+@lru_cache(maxsize=4096)  # names share most parts, and identical keys are compared faster
+def _make_part_key(part: str) -> tuple[int, int, str]:
+    return (0, int(part), "") if part.isdecimal() else (1, 0, part)
 
 
 def list_files(root: str | Path, where: str = "") -> list[Path]:

@@ -103,6 +103,7 @@ def merge_linked_patient_keys(keys: Sequence[str], links: Iterable[Hashable]) ->
 
 def pseudonymize_keys(keys: Sequence[str]) -> list[str]:
     """Replace patient keys by p0001, p0002, ... in natural order of the keys."""
-    distinct = sorted(set(keys), key=lambda key: (natural_sort_key(key), key))
+    # Unlike a set, this keeps the order, and keys that are nearly in order are sorted faster.
+    distinct = sorted(dict.fromkeys(keys), key=lambda key: (natural_sort_key(key), key))
     pseudonyms = {key: f"p{i:04d}" for i, key in enumerate(distinct, 1)}
     return [pseudonyms[key] for key in keys]

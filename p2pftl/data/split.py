@@ -292,7 +292,11 @@ class ByScanner(PatientSplit):
         group_sizes = Counter(group_of[origin(sample)] for sample in all_samples)
         grouped = {}
         for key, samples in patients.items():
-            counts = Counter(group_of[origin(sample)] for sample in samples)
+            groups = [group_of[origin(sample)] for sample in samples]
+            if groups.count(groups[0]) == len(groups):  # the usual case, and much faster
+                grouped[key] = groups[0], list(samples)
+                continue
+            counts = Counter(groups)
             _, _, group = min((-counts[name], group_sizes[name], name) for name in counts)
             grouped[key] = group, [s for s in samples if group_of[origin(s)] == group]
         return grouped

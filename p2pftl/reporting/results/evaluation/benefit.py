@@ -29,8 +29,8 @@ def summarize_federation_benefit(
         temperatures: the softmax temperature of each twin's shared head
     """
     sites = {}
-    for name in sorted(run.tested_twins & {*run.test.sites}):
-        patients = run.test.patients[np.array(run.test.sites) == name]
+    for name in sorted(run.tested_twins & run.test.site_rows.keys()):
+        patients = run.test.patients[run.test.site_rows[name]]
         used = _estimate_at_site(run, name)
         own = _estimate_at_site(local, name) if local else None
         shared = _estimate_at_site(run, name, SHARED, temperatures.get(name, 1.0))
@@ -56,8 +56,8 @@ def _estimate_at_site(
     """
     if name not in run.twins:
         return run.at_sites.get(name)
-    is_own = np.array(run.test.sites) == name
-    twin = run.twins[name] if run.test.owners else run.twins[name].select(np.flatnonzero(is_own))
+    rows = run.test.site_rows.get(name, np.zeros(0, np.int64))
+    twin = run.twins[name] if run.test.owners else run.twins[name].select(rows)
     logits = twin.heads[head] / temperature if head in twin.heads else twin.logits
-    table = PredictionTable.from_logits(logits[None], twin.labels, run.test.patients[is_own])
+    table = PredictionTable.from_logits(logits[None], twin.labels, run.test.patients[rows])
     return table.estimate_metric("auroc")

@@ -15,6 +15,7 @@ leading metric.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
@@ -390,6 +391,7 @@ def _get_test_scores(state: RunState) -> dict[str, Mapping[str, Any]]:
 def _average_over_sites(predictions: RunPredictionSet) -> Estimate | None:
     """Average the twins' scores at their own sites, weighted by the number of test cases."""
     sites = predictions.test.sites
+    cases = Counter(sites)
     estimates = []
     weights = []
     first_patient = 0
@@ -398,8 +400,8 @@ def _average_over_sites(predictions: RunPredictionSet) -> Estimate | None:
             # Each site numbers its patients from 0.
             influence = np.pad(estimate.influence, (first_patient, 0))
             estimates.append(replace(estimate, influence=influence))
-            weights.append(sites.count(twin) or len(sites))  # the pooled twin has all cases
-        first_patient += sites.count(twin)
+            weights.append(cases[twin] or len(sites))  # the pooled twin has all cases
+        first_patient += cases[twin]
     return average_sites(estimates, weights)
 
 

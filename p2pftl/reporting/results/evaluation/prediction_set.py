@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -13,6 +14,7 @@ from p2pftl.core.intervals import (
     Floats,
     Integers,
 )
+from p2pftl.data.grouping import group_by
 from p2pftl.gossip_lda.heads import OWN
 from p2pftl.learning.thresholds import DEFAULT_THRESHOLD, Threshold
 from p2pftl.reporting.results.evaluation.detections import (
@@ -62,6 +64,12 @@ class HeldOutSet:
     covariate_baselines: Mapping[str, Floats] = field(default_factory=dict, kw_only=True)
     lead: str = field(default="auto", kw_only=True)
     is_within_sites: bool = field(default=False, kw_only=True)
+
+    @cached_property
+    def site_rows(self) -> Mapping[str, Integers]:
+        """The indices of each site's images, ascending."""
+        rows = group_by(range(len(self.sites)), self.sites.__getitem__)
+        return {site: np.array(own) for site, own in rows.items()}
 
     def assign_to_site_twins(self, rows: Integers) -> HeldOutSet:
         """Return a subset of the test set in which each image is tested only by its site's twin.
