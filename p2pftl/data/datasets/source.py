@@ -65,7 +65,10 @@ class UserDatasets(DataSource):
         default_factory=_BuiltDatasets, compare=False, repr=False, metadata={"key": False}
     )
     is_grey: ClassVar[bool] = True
-    lazy_imports: ClassVar[tuple[str, ...]] = ("p2pftl.data.datasets.cohort",)
+    lazy_imports: ClassVar[tuple[str, ...]] = (
+        "p2pftl.data.datasets.cohort",
+        "p2pftl.data.datasets.given",
+    )
     unsupported: ClassVar[Mapping[str, str]] = {
         "privacy": f"{_NEEDS_READERS}, which ensure that no patient affects another's input",
         "data.per_patient": f"{_NEEDS_READERS}, which ensure that no patient affects another",

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from os import PathLike
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.core.utils.progress import track_items
 from p2pftl.experiments.api.images import ShapedArray
-
-if TYPE_CHECKING:
-    from p2pftl.data.datasets.site_dataset import SiteDataset
 
 _KEYS = {
     "data": "build",
@@ -34,26 +30,6 @@ _SPLIT_KEYS = (
     "per_patient",
     "one_image_per_patient",
 )
-
-
-class Datasets:
-    """A function that returns the user's datasets, which it holds without copying them.
-
-    Attributes:
-        fingerprint: hash of all items, so that no run is resumed or reused with other data
-    """
-
-    def __init__(self, value: object, argument: str) -> None:
-        from p2pftl.data.datasets.items import hash_content
-        from p2pftl.data.datasets.site_dataset import open_datasets
-
-        self.by_site = {one.site: one for one in open_datasets(value, argument)}
-        # Each of many small datasets is read too fast to be shown by itself.
-        sites = track_items(f"checking the sites of {argument}", self.by_site.values())
-        self.fingerprint = hash_content([one.checksum for one in sites]).hex()
-
-    def __call__(self) -> Mapping[str, SiteDataset] | SiteDataset:
-        return self.by_site.get("", self.by_site)
 
 
 def holds_datasets(value: object) -> bool:
@@ -84,6 +60,8 @@ def describe_datasets(
     Raises:
         DataError: E3xx if a dataset cannot be used
     """
+    from p2pftl.data.datasets.given import Datasets  # imports torch
+
     data = arguments["data"]
     keys = dict(data) if isinstance(data, Mapping) and "use" in data else {"use": data}
     given = {**arguments, "data": keys.pop("use")}

@@ -99,6 +99,7 @@ def run(
     from p2pftl.experiments.runner.checkpoints import read_name
     from p2pftl.experiments.runner.run import run_scenario
     from p2pftl.reporting.report.terminal.live import choose_display
+    from p2pftl.simulation.ray.forking.control import warm_up_fork_server
 
     source = scenario if isinstance(scenario, Mapping | None) else Path(scenario).expanduser()
     folder = None if out is None else Path(out).expanduser()
@@ -117,7 +118,9 @@ def run(
         check_outside_scenario(folder, source, "run")
     settings |= {"model": model, "data": data, "validation": validation, "test": test}
     settings |= {"public": public, "train": train, "evaluate": evaluate, "monitor": monitor}
+    has_private_cluster = executor == "ray" and address in (None, "local")
     with (
+        warm_up_fork_server() if has_private_cluster else nullcontext(),
         grant_trust(trust),
         nullcontext() if quiet else show_progress(),  # the next step reads all datasets
         resolve_scenario_arguments(source, settings, executor, resume=resume) as provided,

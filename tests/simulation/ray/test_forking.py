@@ -15,6 +15,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+import p2pftl
+from p2pftl.core.errors import DataError
 from p2pftl.scenario.actor_modules import list_actor_modules
 from p2pftl.scenario.load import load_scenario
 from p2pftl.simulation.processes import is_process_alive
@@ -195,3 +197,25 @@ def test_forks_share_the_imports_of_an_optimizer_class_only_if_training_uses_one
         client.evaluate("type((t := sys.modules['torch']).optim.SGD([t.zeros(1)]))")
         imported = int(client.evaluate("len(sys.modules)")) - before
     assert (imported < 20) == is_shared
+
+
+def test_python_api_starts_the_server_before_it_reads_the_data_and_stops_it_on_an_error() -> None:
+    def find_servers() -> set[psutil.Process]:
+        children = filter(is_process_alive, psutil.Process().children())
+        return {one for one in children if "p2pftl.simulation.ray.forking.server" in one.cmdline()}
+
+    earlier = find_servers()
+    started = set[psutil.Process]()
+
+    class Unreadable:
+        def __len__(self) -> int:
+            return 1
+
+        def __getitem__(self, index: int) -> int:
+            started.update(find_servers() - earlier)
+            raise OSError
+
+    with pytest.raises(DataError):
+        p2pftl.run(data=Unreadable(), executor="ray", quiet=True)
+    [server] = started
+    assert not is_process_alive(server)

@@ -30,6 +30,7 @@ COMMON_MODULES = (
     "torch",
     "numpy.random",
     "pydantic.v1",  # Ray's serializer imports it
+    "cryptography.hazmat.backends.openssl",  # loading a key imports it
     "p2pftl.simulation.worker",
     "p2pftl.scenario.plan",
     "p2pftl.learning.tasks.network_learner",
