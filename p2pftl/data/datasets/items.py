@@ -14,6 +14,7 @@ from xxhash import xxh3_128
 MAX_CLASSES = 1000
 MAX_DEPTH = 6  # of containers and objects, which may refer to each other
 MIN_COPY_VALUES = 256  # smaller inputs can be equal by chance, unless they hold fractions
+_COMMON_TYPES = frozenset({torch.float32, torch.float64, torch.int64, torch.uint8})
 
 
 class ItemFacts(NamedTuple):
@@ -125,22 +126,28 @@ def format_id(value: Any) -> str:
 def hash_content(value: object) -> bytes:
     """Return a hash of the tensors, arrays, numbers and texts in a nested value."""
     digest = xxh3_128()
-    for part in _list_bytes(value):
-        digest.update(part)
+    _add_to_hash(digest, value)
     return digest.digest()
 
 
-def _list_bytes(value: object) -> Iterator[Any]:
-    if isinstance(value, Tensor):
-        plain = value.as_subclass(Tensor).detach().to_dense().cpu()
-        yield repr(plain.shape).encode()
-        yield plain.reshape(-1).contiguous().view(torch.uint8).numpy()
-    elif isinstance(value, np.ndarray | np.generic) and value.dtype != object:
-        yield value.tobytes()
-    elif isinstance(value, str | bytes | int | float):
-        yield repr(value).encode(errors="replace")
-    elif isinstance(value, Mapping):
-        yield from _list_bytes([value[key] for key in sorted(value, key=str)])
-    elif isinstance(value, tuple | list):
+def _view_bytes(tensor: Tensor) -> Any:
+    """Return the values of a tensor as a contiguous array."""
+    if type(tensor) is Tensor and tensor.layout is torch.strided and tensor.dtype in _COMMON_TYPES:
+        return np.ascontiguousarray(tensor.numpy(force=True))  # the same bytes, but faster
+    plain = tensor.as_subclass(Tensor).detach().to_dense().cpu()
+    return plain.reshape(-1).contiguous().view(torch.uint8).numpy()
+
+
+def _add_to_hash(digest: xxh3_128, value: object) -> None:
+    if isinstance(value, tuple | list):
         for part in value:
-            yield from _list_bytes(part)
+            _add_to_hash(digest, part)
+    elif isinstance(value, Tensor):
+        digest.update(repr(value.shape).encode())
+        digest.update(_view_bytes(value))
+    elif isinstance(value, np.ndarray | np.generic) and value.dtype != object:
+        digest.update(value.tobytes())
+    elif isinstance(value, str | bytes | int | float):
+        digest.update(repr(value).encode(errors="replace"))
+    elif isinstance(value, Mapping):
+        _add_to_hash(digest, [value[key] for key in sorted(value, key=str)])

@@ -23,7 +23,7 @@ from torch.utils.data import (
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.core.utils.progress import track_items
+from p2pftl.core.utils.progress import track_activity
 from p2pftl.data.datasets.arguments import Data, LoaderSettings
 from p2pftl.data.datasets.generators import (
     GLOBAL_GENERATORS,
@@ -42,6 +42,7 @@ from p2pftl.data.datasets.items import (
 )
 
 SAMPLED_ITEMS = 12
+ITEMS_PER_SEED = 32
 
 
 @dataclass(frozen=True)
@@ -102,15 +103,23 @@ class SiteDataset:
         Raises:
             DataError: E330 if an item cannot be read or collated
         """
-        items = []
+        count = len(self.dataset)
+        items: list[ItemFacts] = []
         is_random = False
-        with use_seed(0, self.generators):
+        with use_seed(0, self.generators), track_activity(f"checking {self.name}") as activity:
             untouched = draw_from_each(self.generators)
-            for index in track_items(f"checking {self.name}", range(len(self.dataset))):
-                # With the same seed, copies of an item stay equal under random transforms.
+            while len(items) < count:
+                # With the same seed, copies of an item stay equal under random transforms. Seeding
+                # is slow, so items share it until one of them draws, and are then read again.
+                size = 1 if is_random or not items else ITEMS_PER_SEED
                 seed_generators(self.generators, 0)
-                items.append(self._inspect_item(index))
-                is_random |= draw_from_each(self.generators) != untouched
+                block = []
+                for index in range(len(items), min(count, len(items) + size)):
+                    activity.update(index, count)
+                    block.append(inspect_item(*self._read_item(index)))
+                is_random = is_random or draw_from_each(self.generators) != untouched
+                if size == 1 or not is_random:
+                    items += block
         if self.sample_digest != self._hash_sampled_items():
             return Survey(items, is_random=True, is_reproducible=False, signature=b"")
         return Survey(items, is_random, is_reproducible=True, signature=self.sample_digest)
@@ -133,10 +142,11 @@ class SiteDataset:
         count = len(self.dataset)
         indices = np.linspace(0, count - 1, min(count, SAMPLED_ITEMS), dtype=int).tolist()
         with use_seed(1, self.generators):
-            digests = [self._inspect_item(index).digest for index in indices]
+            digests = [hash_content(self._read_item(index)[1]) for index in indices]
         return hash_content([count, digests, self.labels, self.patients])
 
-    def _inspect_item(self, index: int) -> ItemFacts:
+    def _read_item(self, index: int) -> tuple[object, object]:
+        """Return an item, and the batch that holds only this item."""
         step = "reading"
         fix = "read this item yourself to see the error"
         try:
@@ -148,7 +158,7 @@ class SiteDataset:
             problem = f"{step} the item raises {type(error).__name__}"
             where = f"{self.name}[{index}]"
             raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix) from None
-        return inspect_item(item, batch)
+        return item, batch
 
     def __getstate__(self) -> dict[str, object]:
         """Leave out the cached properties, since another process has generators of its own."""
