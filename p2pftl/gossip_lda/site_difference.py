@@ -2,7 +2,7 @@
 
 A peer's record gives a linear model of the embedding for each target: the class means, or a line in
 a regression. The site's *residuals* are its embeddings minus that prediction, with each feature in
-units of its standard deviation. They contain no class shares, so label skew is no difference. Two
+units of its standard deviation. They contain no class shares, so label skew is no difference. Three
 statistics compare them with chance:
 
 - The *shift* is the squared length of their sum, over the sum of the patients' squared lengths. It
@@ -12,11 +12,14 @@ statistics compare them with chance:
   https://doi.org/10.2307/1910133), as a chi-squared value in standard deviations above its mean. It
   detects a disease that looks different, or a moved threshold. Both are too small for the shift to
   show among a thousand features.
+- The *overstatement* tests whether the peer's own head separates the site's targets less than the
+  record promises, in standard errors over the site's patients. A forger can copy the honest
+  records, and add a class difference in a direction in which no honest image varies. That addition
+  is too short for the mismatch, but it does harm only as far as a head relies on it.
 
-A forger can copy the honest records, and change them only in directions in which no honest image
-varies. No statistic shows that. The ridge penalty, which is worth one image for each feature, keeps
-such directions small unless the forger claims far more images. A peer that outweighs both the
-penalty and the median site many times therefore counts as different.
+The ridge penalty, which is worth one image for each feature, limits what a forger can hide unless
+it claims far more images. A peer that outweighs both the penalty and the median site many times
+therefore counts as different in any case.
 
 The result depends on the site's patients and must not leave the site. This module imports no torch.
 """
@@ -33,9 +36,10 @@ from p2pftl.gossip_lda.own_parts import WeightedPeer, centre_rows, compute_means
 from p2pftl.learning.lda.factor import Factor
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.lda.ridge import VARIANCE_FLOOR
+from p2pftl.learning.lda.scatter import FactoredScatter
 from p2pftl.learning.lda.site_rows import SiteRows
 
-BY_CHANCE = 1.5  # up to this value, neither statistic shows a difference
+BY_CHANCE = 1.5  # up to this value, no statistic shows a difference
 CLEAR = 3.0
 OUTWEIGHS = 2.0, 8.0  # the ratios of sizes at which a peer begins to count as different, and fully
 RANK_TOLERANCE = 1e-6  # records are stored in single precision or less
@@ -66,8 +70,8 @@ def measure_difference(rows: SiteRows, peers: Sequence[WeightedPeer], variances:
     return float(np.average(levels, weights=images))
 
 
-def _compare(rows: SiteRows, peer: Factor, scales: Floats) -> tuple[float, float]:
-    """Return the shift and the mismatch between a site and one peer, on the peer's classes."""
+def _compare(rows: SiteRows, peer: Factor, scales: Floats) -> tuple[float, float, float]:
+    """Return the three statistics for a site and one peer, on the peer's classes."""
     rows = rows.select_rows(peer.counts[rows.labels] > 0)
     mean, target_mean = compute_means(peer)
     peer_rows, peer_targets = np.hsplit(centre_rows(peer), [len(mean)])
@@ -78,9 +82,10 @@ def _compare(rows: SiteRows, peer: Factor, scales: Floats) -> tuple[float, float
     residuals = (rows.embeddings - mean) * scales - targets @ slopes
     # The images of one patient are not independent.
     patients = group_rows(rows.patients.tolist())
-    chance = sum(np.square(residuals[own].sum(0)).sum() for own in patients)
+    sums = np.array([residuals[own].sum(0) for own in patients])
+    chance = np.square(sums).sum()
     if not chance:
-        return 0.0, 0.0
+        return 0.0, 0.0, 0.0
     # The error of the peer's model inflates the variance of each residual, and that of their sum.
     images = peer.counts.sum(dtype=np.float64)
     leverages = targets @ inverse
@@ -91,10 +96,22 @@ def _compare(rows: SiteRows, peer: Factor, scales: Floats) -> tuple[float, float
     # therefore seem further apart along them than those of any other site.
     directions = peer_rows.T @ peer_targets
     errors = residuals @ directions + chance / of_each / len(targets) * targets
-    within = peer_rows @ directions - peer_targets @ (slopes @ directions)
+    within = peer_rows - peer_targets @ slopes
+    along = within @ directions
     inflation = of_sum * chance / np.square(residuals).sum()
-    covariance = within.T @ within / max(images - np.count_nonzero(peer.counts), 1.0)
-    return shift, _test_errors(errors, targets, inflation * covariance)
+    covariance = along.T @ along / max(images - np.count_nonzero(peer.counts), 1.0)
+    mismatch = _test_errors(errors, targets, inflation * covariance)
+    # The same errors along the peer's ridge head, with the same correction for its noise.
+    solver = FactoredScatter(within).make_solver(np.full(len(mean), float(len(mean))))
+    noise = np.square(solver.whiten(sums)).sum() / of_each / len(targets)
+    head_errors = residuals @ solver.solve(directions) + noise * targets
+    shortfalls = -(head_errors * targets).sum(1)
+    return shift, mismatch, _test_sum(np.array([shortfalls[own].sum() for own in patients]))
+
+
+def _test_sum(values: Floats) -> float:
+    """Return the sum of independent `values` in standard errors, if their mean is 0 by chance."""
+    return float(values.sum() / np.linalg.norm(values)) if values.any() else 0.0
 
 
 def _test_errors(errors: Floats, targets: Floats, covariance: Floats) -> float:

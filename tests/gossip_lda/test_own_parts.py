@@ -194,6 +194,22 @@ def test_site_that_is_unlike_its_peer_clearly_differs(
     assert measure_mean_difference(draw, draw_rows(0, 200, classes)) > 0.85
 
 
+@pytest.mark.parametrize(("addition", "expected"), [(0, 0), (1.5, 1)], ids=["honest", "forged"])
+def test_peer_that_hides_a_class_difference_where_no_image_varies_clearly_differs(
+    addition: float, expected: float
+) -> None:
+    def draw(seed: int, count: int, hidden: float = 0.0) -> SiteRows:
+        """Draw images that vary mostly along the class difference, and never along `AXES[1]`."""
+        rows = draw_rows(seed, count, sign=8 * AXES[0])
+        spread = np.random.default_rng([seed, 1]).normal(size=count)
+        along = hidden * rows.labels - rows.embeddings @ AXES[1]
+        return move(rows, np.outer(6 * spread, AXES[0]) + np.outer(along, AXES[1]))
+
+    peer = draw(0, 2 * WIDTH, addition)  # too few images to count as different by their number
+    difference = measure_mean_difference(lambda seed: draw(seed, 40), peer)
+    assert difference == pytest.approx(expected, abs=0.15)
+
+
 def test_differences_of_two_peers_do_not_cancel() -> None:
     peers = [move(draw_rows(k, 200), side * 8 * AXES[2]) for k, side in enumerate((-1, 1))]
     assert measure_mean_difference(lambda seed: draw_rows(seed, 12), *peers) == 1
