@@ -37,23 +37,33 @@ class RelayExchange(Exchange[Means]):
         self.means: Means = {}
 
     def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
+        twin = self.twin
         for receiver in receivers:
             mean, count = self.average(vector, without=receiver)
-            self.twin.send_update(now, (receiver,), self.twin.settings.codec.encode(mean), count)
+            relayed = self.list_weights(count, without=receiver)
+            twin.send_update(now, (receiver,), twin.settings.codec.encode(mean), count, relayed)
 
     def aggregate(self, now: float) -> None:
         twin = self.twin
-        self.means = {
-            update.header.sender: (update.payload.values, update.header.mass)
-            for update in twin.take_updates()
-        }
+        updates = {update.header.sender: update for update in twin.take_updates()}
+        self.means = {name: (one.payload.values, one.header.mass) for name, one in updates.items()}
         mean, total = self.average(twin.shared_model.vector)
         twin.set_shared_model(replace(twin.shared_model, vector=mean))
-        # This event tells the live table and the report who has learnt from whom.
-        weights = {sender: count / total for sender, (_, count) in self.means.items()}
-        number = twin.get_round().number
-        twin.emit(Merged(t=now, twin=twin.name, round=number, weights=weights, staleness=0.0))
-        twin.finish_round(now, len(weights))
+        # This event tells the report who has learnt from whom, and who is behind.
+        merged = Merged(
+            t=now,
+            twin=twin.name,
+            round=twin.get_round().number,
+            weights=self.list_weights(total),
+            staleness=0.0,
+            sender_rounds={name: one.header.round for name, one in updates.items()},
+        )
+        twin.emit(merged)
+        twin.finish_round(now, len(updates))
+
+    def list_weights(self, total: float, without: str = "") -> dict[str, float]:
+        """Return the weight of each received mean in a mean of `total` models."""
+        return {name: count / total for name, (_, count) in self.means.items() if name != without}
 
     def average(self, own: Vector, without: str = "") -> tuple[Vector, float]:
         """Return the mean of `own` and the received models, and the number of models in it."""

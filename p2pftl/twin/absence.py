@@ -276,6 +276,10 @@ class AbsenceRule:
         if (current.is_late or is_left_out) and has_model:
             attendance.was_offline = False
         has_asked = current.role is Role.CATCHES_UP
+        # A robust merge prefers the models that are as outdated as the twin's own.
+        is_renewed = has_model and not twin.settings.aggregator.is_robust
+        if has_asked or is_renewed or current.takes_cloud_model:
+            attendance.is_outdated = not has_model
         if twin.settings.is_absent(twin.name, current.number) and not has_model:
             self._fall_behind(int(self._has_mean(current.number)))
         elif current.role is Role.SITS_OUT:  # it has gone on training, so one try is enough
@@ -489,6 +493,8 @@ class Attendance:
     Attributes:
         tries: the number of rounds for which the twin still asks its peers for the current model.
             It is limited because all of them may be behind as well.
+        is_outdated: whether the twin has asked in vain, and has got no current model since. Unlike
+            `is_behind`, this outlasts its tries.
         was_offline: whether the twin has been offline since it last skipped to its peers' round
         silences: the number of deadlines that each sender has missed since its last message
         cloud_reply: the message number of the last model that the twin took from the cloud
@@ -501,6 +507,7 @@ class Attendance:
     """
 
     tries: int = 0
+    is_outdated: bool = False
     was_offline: bool = False
     silences: dict[str, int] = field(default_factory=dict)
     cloud_reply: int = NO_REPLY

@@ -206,9 +206,13 @@ class ModelMerge:
         ages = ((self._weights.get(one.sender, 0.0), one.staleness) for one in self.updates)
         twin.algorithms.record_staleness(now, ages)
         twin.set_shared_model(twin.shared_model)
-        twin.emit(
-            build_merged_event(now, twin.name, current, self._weights, self.updates, self._unused)
+        merged = build_merged_event(
+            now, twin.name, current, self._weights, self.updates, self._unused
         )
+        if twin.settings.knowledge and received and not any(self._weights.values()):
+            # No weight tells how much distillation takes from the teachers.
+            merged = replace(merged, rounds_held=current.number + 1)
+        twin.emit(merged)
         twin.finish_round(now, received, is_left_out=is_left_out)
 
     def _align_update(self, update: ReceivedUpdate) -> Vector:

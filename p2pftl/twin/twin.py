@@ -469,7 +469,7 @@ class Twin:
             return
         if result is None:  # no training samples, or no privacy left
             return
-        self._adopt_trained_vector(result.vector)
+        factor = self._adopt_trained_vector(result.vector)
         self.optimizer_state = result.optimizer_state
         self.get_round().has_trained = result.steps > 0
         self.algorithms.adopt_training_state(result, t)
@@ -483,20 +483,23 @@ class Twin:
                 steps=result.steps,
                 trained=result.trained_fraction,
                 metrics=result.metrics,
+                factor=factor,
             )
         )
 
-    def _adopt_trained_vector(self, vector: Vector) -> None:
+    def _adopt_trained_vector(self, vector: Vector) -> float:
+        """Apply the change that training has made, and return the factor by which it counts."""
         before = self.shared_model
         self.set_vector(vector)
         factor = self.settings.aggregator.get_training_factor(
             replace(before, mass=self._find_usual_mass())
         )
-        if factor != 1 and self.settings.has_exchange(self.get_round().number):
-            after = self.shared_model.vector
-            layout = self.task.layout
-            scaled = scale_training(before.vector, after, factor, layout, self.shared_ranges)
-            self.set_shared_model(replace(before, vector=scaled))
+        if factor == 1 or not self.settings.has_exchange(self.get_round().number):
+            return 1.0
+        after = self.shared_model.vector
+        scaled = scale_training(before.vector, after, factor, self.task.layout, self.shared_ranges)
+        self.set_shared_model(replace(before, vector=scaled))
+        return float(factor)
 
     def _find_usual_mass(self) -> float:
         """Return the twin's push-sum mass without faults if that is known, else its actual mass.
@@ -852,12 +855,27 @@ class Twin:
         return self.send_to(receiver, self._build_header(kind, t, about, payload, 1.0), payload)
 
     def send_update(
-        self, t: float, receivers: tuple[str, ...], payload: Bytes, mass: float
+        self,
+        t: float,
+        receivers: tuple[str, ...],
+        payload: Bytes,
+        mass: float,
+        relayed: Mapping[str, float] | None = None,
     ) -> MessageHeader:
-        """Send this round's message to `receivers`, and return their common header."""
+        """Send this round's message to `receivers`, and return their common header.
+
+        Args:
+            relayed: the weight in `payload` of each sender's last merged update, if it holds any
+        """
         header = self.build_header("update", t, payload, mass)
         header = replace(header, reply_to=self.attendance.current_cloud_reply)
         for receiver in receivers:
+            if relayed:
+                self.emit(
+                    events.UpdatesRelayed(
+                        t=t, twin=self.name, to=receiver, round=header.round, weights=relayed
+                    )
+                )
             self._unconfirmed[self.send_to(receiver, header, payload)] = receiver
         return header
 
@@ -901,6 +919,7 @@ class Twin:
                 round=current.number,
                 bytes_sent=current.bytes_sent,
                 heard=received,
+                is_outdated=self.attendance.is_outdated,
             )
         )
         pause = self.settings.round_seconds if done < self.settings.rounds else 0.0

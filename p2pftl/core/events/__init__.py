@@ -29,6 +29,7 @@ from p2pftl.core.events.exchange import SecureSumAborted as SecureSumAborted
 from p2pftl.core.events.exchange import SecureSumCompleted as SecureSumCompleted
 from p2pftl.core.events.exchange import TotalsChecked as TotalsChecked
 from p2pftl.core.events.exchange import UpdateRefused as UpdateRefused
+from p2pftl.core.events.exchange import UpdatesRelayed as UpdatesRelayed
 from p2pftl.core.events.learning import MergeRejected as MergeRejected
 from p2pftl.core.events.learning import PredictionsRecorded as PredictionsRecorded
 from p2pftl.core.events.learning import PrivacySpent as PrivacySpent

@@ -86,6 +86,8 @@ class Merged(Event):
             several of one sender. `weights` includes them.
         members: the twins in the mean of a spanning tree, as a little-endian bit mask over the
             sorted names. `weights` then names the neighbours through which their models came.
+        rounds_held: the rounds of training that the model now holds, if it is no weighted mean of
+            the senders' models
     """
 
     round: int
@@ -97,6 +99,20 @@ class Merged(Event):
         default=(), metadata={"digest": False}
     )
     members: bytes = field(default=b"", metadata={"digest": False})
+    rounds_held: int | None = field(default=None, metadata={"digest": False})
+
+
+@dataclass(frozen=True, kw_only=True)
+class UpdatesRelayed(Event):
+    """A twin sent a mean of its own model and of updates that it had merged before.
+
+    Attributes:
+        weights: sender -> weight of its last merged update. The rest is the twin's own model.
+    """
+
+    to: str
+    round: int
+    weights: Mapping[str, float]
 
 
 @dataclass(frozen=True, kw_only=True)

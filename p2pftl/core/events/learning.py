@@ -52,6 +52,7 @@ class TrainingFinished(Event):
         samples: samples seen, repeats counted
         trained: fraction of the parameters that was trained
         metrics: the further numbers that a user's training function has returned, by name
+        factor: by which the change of the model was multiplied, which only push-sum does
     """
 
     round: int
@@ -60,6 +61,7 @@ class TrainingFinished(Event):
     steps: int
     trained: float
     metrics: Mapping[str, float] = field(default_factory=dict, metadata={"digest": False})
+    factor: float = field(default=1.0, metadata={"digest": False})
 
     @property
     def numbers(self) -> dict[str, float]:
@@ -166,11 +168,16 @@ def fits_prediction_limit(predictions: Mapping[str, bytes], twins: int) -> bool:
 
 @dataclass(frozen=True, kw_only=True)
 class RoundDone(Event):
-    """A twin finished a round, having sent `bytes_sent` bytes and accepted `heard` messages."""
+    """A twin finished a round, having sent `bytes_sent` bytes and accepted `heard` messages.
+
+    Attributes:
+        is_outdated: whether the twin has tried in vain to catch up, and still lacks a current model
+    """
 
     round: int
     bytes_sent: int
     heard: int
+    is_outdated: bool = field(default=False, metadata={"digest": False})
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,15 +2,15 @@
 
 A twin is behind in two cases:
 
-- Its model holds fewer rounds of training than the others. Training adds one to a model's count,
-  and a merge averages the counts with the weights of the models. The count is an estimate if a rule
-  weighs each parameter differently.
+- Its model holds fewer rounds of training than the others. Training adds to a model's count, and a
+  merge averages the counts with the weights of the models, unless the twin states the result. The
+  count is an estimate if a rule weighs each parameter differently.
 - It has merged nothing since an incident, while the others have. For example, it was offline until
   they had finished, and then trained alone.
 
-A live site cannot count, because it does not see what its peers merge. Its twin is behind if it has
-tried in vain to catch up (see `p2pftl.twin.absence`), and has got no model since. Under a robust
-rule only catching up helps, because a merge prefers models that are as outdated as the twin's own.
+A model that the events do not describe, such as that of another site, counts as current. This does
+not hold for a twin that states that it is outdated (see `p2pftl.twin.absence`). Such a twin gains
+nothing from that model, and is behind even if no other twin is known.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from p2pftl.reporting.results.missed_rounds import INTERRUPTIONS, is_in_effect
 from p2pftl.reporting.results.plan_facts import PlanInfo
 from p2pftl.reporting.results.twin_sets import TwinSets
 from p2pftl.topology.graph import CLOUD
-from p2pftl.twin.absence import Role
 
 MIN_LAG = 1.5  # rounds. A smaller lag is usual after a lost message.
 
@@ -41,6 +40,8 @@ class LagTracker:
         self._final_counts: dict[str, float] = {}  # after each twin's last complete round
         self._saved: dict[tuple[str, int], float] = {}  # by twin and number of complete rounds
         self._sent: dict[tuple[str, int], float] = {}  # the counts by twin and round
+        self._relayed: dict[tuple[str, int, str], float] = {}  # by twin, round and receiver
+        self._taken: defaultdict[str, dict[str, float]] = defaultdict(dict)  # by twin and sender
         self._uploaded: dict[str, float] = {}
         self._unanswered: set[str] = set()  # the twins whose upload waits at the cloud
         self._offered: defaultdict[str, float] = defaultdict(float)  # the cloud's model for each
@@ -54,55 +55,63 @@ class LagTracker:
         """Update the counts with the next event."""
         twin = event.twin
         match event:
-            case events.TrainingFinished() | events.TrainingCarriedOver():
-                self._counts[twin] += 1
-                self._sent[twin, event.round] = self._counts[twin]
+            case events.TrainingFinished():
+                self._count_training(twin, event.round, event.factor)
+            case events.TrainingCarriedOver():
+                self._count_training(twin, event.round, 1.0)
+            case events.UpdatesRelayed():
+                self._relayed[twin, event.round, event.to] = self._mix_counts(twin, event.weights)
             case events.MessageReceived() if twin == CLOUD:
-                self._uploaded[event.sender] = self._get_count_in_round(event.sender, event.round)
+                count = self._get_count_in_round(event.sender, event.round, event.round + 1)
+                self._uploaded[event.sender] = count
                 self._unanswered.add(event.sender)
             case events.MessageSent() if twin == CLOUD and event.to in self._unanswered:
                 self._unanswered.remove(event.to)
                 self._replies[event.to] = self._offered[event.to]
             case events.Merged():
                 self._merges[twin] = event
+            case events.RoundDone():
+                self._finish_round(event)
             case events.CloudMerged():
                 self._count_cloud_models(event)
             case events.Revived() if twin != CLOUD:
                 self._counts[twin] = self._saved.get((twin, event.round), 0.0)
 
-    def finish_round(self, done: events.RoundDone, role: Role) -> None:
+    def find_twins_behind(self) -> set[str]:
+        """Return the twins that lack the current model, through a fault or by design."""
+        merged = {twin: self._merged_round[twin] for twin in self._final_counts}
+        alone = set(filter(self._is_interrupted, self._find_lagging(merged)))
+        outdated = {
+            twin
+            for twin, count in self._final_counts.items()
+            if self._is_outdated[twin] and self._rounds - count >= MIN_LAG
+        }
+        return alone | outdated | self._find_lagging(self._final_counts)
+
+    def _count_training(self, twin: str, round: int, factor: float) -> None:
+        self._counts[twin] += factor
+        self._sent[twin, round] = self._counts[twin]
+
+    def _finish_round(self, done: events.RoundDone) -> None:
         """Record what a twin's model holds at the end of a round."""
         twin = done.twin
+        self._is_outdated[twin] = done.is_outdated
         merge = self._merges.pop(twin, None)
         has_weights = merge is not None and any(merge.weights.values())
-        if merge and has_weights:
+        if merge and merge.rounds_held is not None:
+            self._counts[twin] = merge.rounds_held
+        elif merge and has_weights:
             self._counts[twin] = self._average_counts(merge)
-        elif done.heard and (merge is None or "knowledge" in self._facts.policies):
-            # A custom exchange or distillation does not tell how much it takes from its peers.
+        elif done.heard and not (merge or done.is_outdated):  # no event describes what it took
             self._counts[twin] = max(self._counts[twin], done.round + 1)
         self._final_counts[twin] = self._counts[twin]
         self._saved[twin, done.round + 1] = self._counts[twin]
         self._rounds = max(self._rounds, done.round + 1)
-        has_model = has_weights or done.heard > 0
-        if has_model:
+        if has_weights or done.heard:
             # A slow twin that never waits takes the models of later rounds.
             rounds = merge.sender_rounds.values() if merge else ()
             self._merged_round[twin] = max(self._merged_round[twin], done.round, *rounds)
             self._merged_at[twin] = done.t
-        is_robust = self._facts.robustness.get("tolerates")
-        if role is Role.CATCHES_UP or (has_model and not is_robust):
-            self._is_outdated[twin] = not has_model
-
-    def find_twins_behind(self) -> set[str]:
-        """Return the twins that lack the current model, through a fault or by design."""
-        facts = self._facts
-        if not facts.has_partners or facts.policies.get("exchange") == "records":
-            return set()  # there is no common model, or it does not age
-        merged = {twin: self._merged_round[twin] for twin in self._final_counts}
-        alone = set(filter(self._is_interrupted, self._find_lagging(merged)))
-        if facts.live is not None:
-            return alone | {twin for twin, is_outdated in self._is_outdated.items() if is_outdated}
-        return alone | self._find_lagging(self._final_counts)
 
     def _is_interrupted(self, twin: str) -> bool:
         """Return whether an incident has hit the twin or the cloud since the twin's last merge."""
@@ -130,21 +139,31 @@ class LagTracker:
     def _average_counts(self, merge: events.Merged) -> float:
         if members := self._sets.unpack(int.from_bytes(merge.members, "little")):
             return fmean(self._get_sent_count(name, merge) for name in members)
-        mean = (1 - sum(merge.weights.values())) * self._counts[merge.twin]
-        for sender, weight in merge.weights.items():
-            mean += weight * self._get_sent_count(sender, merge)
+        taken = {sender: self._get_sent_count(sender, merge) for sender in merge.weights}
+        self._taken[merge.twin].update(taken)
+        mean = self._mix_counts(merge.twin, merge.weights)
         for sender, round, weight in merge.older_updates:
-            newest = self._get_sent_count(sender, merge)
+            newest = taken[sender]
             mean -= weight * (newest - self._sent.get((sender, round), newest))
         return mean
 
-    def _get_sent_count(self, sender: str, merge: events.Merged) -> float:
-        if sender == CLOUD:
-            return self._replies.get(merge.twin, 0.0)
-        return self._get_count_in_round(sender, merge.sender_rounds.get(sender, merge.round))
+    def _mix_counts(self, twin: str, weights: Mapping[str, float]) -> float:
+        """Return the count of a mean of a twin's model and the senders' last merged updates."""
+        own = self._counts[twin]
+        taken = self._taken[twin]
+        return own + sum(weight * (taken.get(name, own) - own) for name, weight in weights.items())
 
-    def _get_count_in_round(self, twin: str, round: int) -> float:
-        return self._sent.get((twin, round), self._counts[twin])
+    def _get_sent_count(self, sender: str, merge: events.Merged) -> float:
+        twin = merge.twin
+        round = merge.sender_rounds.get(sender, merge.round)
+        unknown = self._counts[twin] if self._is_outdated[twin] else round + 1
+        if sender == CLOUD:
+            return self._replies.get(twin, unknown)
+        own = self._get_count_in_round(sender, round, unknown)
+        return self._relayed.get((sender, round, twin), own)
+
+    def _get_count_in_round(self, twin: str, round: int, unknown: float) -> float:
+        return self._sent.get((twin, round), self._counts.get(twin, unknown))
 
     def _find_lagging(self, rounds: Mapping[str, float]) -> set[str]:
         # A twin that goes on from a faster twin's model can hold more rounds than the run has.

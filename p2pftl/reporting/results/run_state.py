@@ -37,7 +37,7 @@ from p2pftl.reporting.results.validation import (
     diagnose_validation_scores,
 )
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
-from p2pftl.twin.absence import ROLES, SCRIPTED_ABSENCES, Cause
+from p2pftl.twin.absence import SCRIPTED_ABSENCES, Cause
 
 # Duplicate, stale and late messages are normal in a network, so they are counted but not announced.
 UNANNOUNCED_REFUSALS = frozenset(
@@ -437,10 +437,12 @@ class RunState:
     def find_twins_behind(self) -> set[str]:
         """Return the twins that are present at the end, but whose models lack training.
 
-        The result is empty in a run without faults, in which twins may lag only by design.
+        The result is empty without a common model, and in a run without faults, in which twins may
+        lag only by design.
         """
         has_incidents = any(one["kind"] in NETWORK_INCIDENTS for one in self.facts.incidents)
-        if not (has_incidents or self.missed_rounds.count_by_twin(self.rounds)):
+        has_losses = self.messages_lost or self.missed_rounds.count_by_twin(self.rounds)
+        if not (self.facts.has_partners and (has_incidents or has_losses)):
             return set()
         return self.lags.find_twins_behind() - self.influence.gone - self.facts.attacks.keys()
 
@@ -720,7 +722,6 @@ class RunState:
         row.round = max(row.round, self.round_number(event.round))
         self._latest_round = max(self._latest_round, row.round)
         self.has_merged |= event.heard > 0  # a custom exchange may report no weights
-        self.lags.finish_round(event, ROLES[Cause(row.role_cause)])
         self.fleet.save_totals(event.twin, event.round + 1)
         self._update_progress(row)
 

@@ -770,10 +770,13 @@ class TreeSum(Exchange[TreeSumState]):
     def _apply_totals(self, now: float, number: int) -> int:
         """Merge the totals that the twin holds, and return the number of other twins in them."""
         twin = self.twin
-        weights = self.summand.apply_sums_to_model(now, self.contributor.state.totals)
-        twin.emit(
-            events.Merged(t=now, twin=twin.name, round=number, weights=weights, staleness=0.0)
-        )
+        totals = self.contributor.state.totals
+        weights = self.summand.apply_sums_to_model(now, totals)
+        merged = events.Merged(t=now, twin=twin.name, round=number, weights=weights, staleness=0.0)
+        if self.summand.is_cumulative:  # a total has all data up to its round, and does not age
+            held = max((total.roster.round + 1 for total in totals), default=0)
+            merged = replace(merged, rounds_held=held)
+        twin.emit(merged)
         return len(weights)
 
     def _is_abort(self, outcome: SecureSumOutcome, number: int) -> bool:

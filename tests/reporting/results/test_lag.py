@@ -8,22 +8,26 @@ from typing import Any
 
 import pytest
 
+from examples.own_exchange import RelaySum
 from p2pftl.core import codes, events
 from p2pftl.policies.aggregators import PushSum, WeightedMean
-from p2pftl.policies.pace import Synchronous
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.policies.partners import DisjointPairs, RandomNeighbours
 from p2pftl.policies.robust import GeometricMedian, NearestNeighbourMixing
 from p2pftl.reporting.results.checks import assess
 from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.run_state import RunState
-from p2pftl.topology.incidents import Outage
+from p2pftl.topology.incidents import CutLink, Outage
 from p2pftl.topology.links import Link
-from p2pftl.topology.topologies import Line, Ring
+from p2pftl.topology.topologies import Complete, Line, Ring
+from p2pftl.twin.security.secure_aggregation import SecureAggregation
+from tests.fault_simulator.secure_sums import BatchSums
 from tests.support.cases import slow
 from tests.support.reporting.toy_state import build_run_state
 from tests.support.textbook import run_scenario, write_textbook_scenario
 from tests.support.toys import Outcome, simulate, toy
-from tests.support.tracer import Tracer
+from tests.support.tracer import Clock, Tracer, read_clocks
 
 PAIR = ["ct-02", "ct-03"]
 
@@ -96,6 +100,45 @@ def test_twins_that_average_with_outdated_twins_end_behind(
     outcome = simulate(run, tmp_path)
     assert find_outdated_models(outcome) == expected
     assert build_run_state(run, outcome).find_twins_behind() == expected
+
+
+LAGGING_RUNS: dict[str, dict[str, Any]] = {
+    "relayed models": {"exchange": RelaySum(), "partners": RandomNeighbours(2)},
+    "scaled training": {"aggregator": PushSum(), "partners": DisjointPairs()},
+    "no waiting": {
+        "topology": Line(twins=7).build(1),
+        "pace": Asynchronous(),
+        "speeds": {"ct-01": 0.2},
+    },
+}
+
+
+@pytest.mark.parametrize("case", LAGGING_RUNS)
+def test_run_with_lost_messages_names_exactly_the_models_that_lack_training(
+    case: str, tmp_path: Path
+) -> None:
+    keys = {"topology": Complete(twins=6).build(1), "pace": Synchronous(0.5)} | LAGGING_RUNS[case]
+    run = toy(rounds=12, task=Clock, link=Link(loss=0.4, timeout=0), **keys)
+    outcome = simulate(run, tmp_path)
+    held = read_clocks(outcome)
+    expected = {name for name in held if min(12, max(held.values())) - held[name] >= 1.5}
+    assert expected
+    assert build_run_state(run, outcome).find_twins_behind() == expected
+
+
+def test_twin_that_lacks_the_last_sum_of_batches_ends_behind(tmp_path: Path) -> None:
+    run = toy(
+        Line(twins=4).build(1),
+        rounds=6,
+        exchange=BatchSums(),
+        secure_aggregation=SecureAggregation(2),
+        pace=Synchronous(2.0),
+        link=Link(timeout=0),
+        incidents=[CutLink(("ct-03", "ct-04"), 1.2, None)],
+    )
+    outcome = simulate(run, tmp_path)
+    assert [*read_clocks(outcome).values()] == [7, 7, 7, 4]
+    assert build_run_state(run, outcome).find_twins_behind() == {"ct-04"}
 
 
 def script_outages(names: list[str], **keys: Any) -> list[dict[str, Any]]:
