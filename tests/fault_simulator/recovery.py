@@ -11,23 +11,19 @@ from __future__ import annotations
 
 import math
 import tempfile
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
-from examples.own_exchange import RelayExchange, RelaySum
 from p2pftl.core import events
-from p2pftl.core.params import Vector
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.policies.aggregators import PushSum, WeightedMean
+from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.codecs import Dense
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.robust import CoordinateMedian, NearestNeighbourMixing
 from p2pftl.topology.incidents import Incident, Leave, Outage
-from p2pftl.twin.interfaces import SharedModel
 from p2pftl.twin.settings import CloudSettings
-from p2pftl.twin.twin import Twin
 from tests.fault_simulator.scenario import FaultScenario
 from tests.fault_simulator.secure_sums import BatchSums
 from tests.fault_simulator.violation import InvariantViolation
@@ -40,44 +36,6 @@ MAX_LAG = 2.0  # rounds of training that a current model may lack
 CHECKED_ROUNDS = 3
 LONG_WAIT = 1000.0  # seconds; a deadline that never passes without a fault
 TRAINING_SECONDS = 0.5  # of a toy twin with speed 1
-
-
-@dataclass(frozen=True)
-class UnscaledPushSum(PushSum):
-    """Push-sum under which a training advances a `Clock` by 1, whatever the twin's mass."""
-
-    def get_training_factor(self, own: SharedModel) -> float:
-        return 1.0
-
-
-class DirectExchange(RelayExchange):
-    """The example of an exchange, without the relayed models, which are older by design."""
-
-    def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
-        self.twin.send_update(now, receivers, self.twin.settings.codec.encode(vector), 1.0)
-
-    def aggregate(self, now: float) -> None:
-        twin = self.twin
-        updates = {update.header.sender: update for update in twin.take_updates()}
-        self.means = {sender: (one.payload.values, 1.0) for sender, one in updates.items()}
-        mean, total = self.average(twin.shared_model.vector)
-        twin.set_shared_model(replace(twin.shared_model, vector=mean))
-        merged = events.Merged(
-            t=now,
-            twin=twin.name,
-            round=twin.get_round().number,
-            weights=dict.fromkeys(updates, 1 / total),
-            staleness=0.0,
-            sender_rounds={sender: one.header.round for sender, one in updates.items()},
-        )
-        twin.emit(merged)
-        twin.finish_round(now, len(updates))
-
-
-@dataclass(frozen=True)
-class DirectSum(RelaySum):
-    def build(self, twin: Twin, round_trip: Callable[[str], float]) -> DirectExchange:
-        return DirectExchange(twin)
 
 
 def check_recovery(scenario: FaultScenario) -> None:
@@ -123,10 +81,6 @@ def build_counting_run(scenario: FaultScenario) -> Toy:
     settings = replace(
         toy.settings, rounds=rounds, codec=Dense(), algorithms=(), max_samples=limits
     )
-    if settings.aggregator == PushSum():
-        settings = replace(settings, aggregator=UnscaledPushSum())
-    if settings.exchange == RelaySum():
-        settings = replace(settings, exchange=DirectSum())
     is_plain = settings.aggregator == WeightedMean() and not settings.exchange
     if is_plain and not settings.secure_aggregation and generator.random() < 0.3:
         rules = [NearestNeighbourMixing(), CoordinateMedian()]
@@ -173,17 +127,24 @@ def find_late_deadlines(
 
 
 def find_unreported_lags(toy: Toy, outcome: Outcome) -> Iterator[str]:
-    """Find twins that are present at the end and lack training, but that E827 does not name."""
-    if isinstance(toy.settings.exchange, BatchSums):  # it sums batches, and trains nothing
-        return
-    if not (toy.settings.pace.lockstep or toy.simulated_network.incidents):
-        return  # without a fault, a twin lags only because it chose not to wait
+    """Find twins that are present at the end and lack training, but that E827 does not name.
+
+    E827 is about faults. Without any, the count from which it is made must show the lag.
+    """
     state = build_run_state(toy, outcome)
+    named = (state if _has_faults(toy, outcome) else state.lags).find_twins_behind()
     held = read_clocks(outcome)
     most = min(max(held.values()), toy.settings.rounds)
-    for name in sorted(held.keys() - state.influence.gone - state.find_twins_behind()):
+    for name in sorted(held.keys() - state.influence.gone - named):
         if most - held[name] > MAX_LAG:
             yield f"{name} ends with {held[name]:.1f} of {most:.1f} rounds of training, unreported"
+
+
+def _has_faults(toy: Toy, outcome: Outcome) -> bool:
+    """Return whether the run has an incident, a lost message, or a partner that was not in time."""
+    has_losses = any(one.arrives is None for one in outcome.of(events.MessageSent))
+    has_misses = any(one.missing for one in outcome.of(events.Merged))
+    return bool(toy.simulated_network.incidents) or has_losses or has_misses
 
 
 def _end_incident(incident: Incident) -> Incident:
