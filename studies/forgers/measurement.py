@@ -47,7 +47,7 @@ HEADS = ("alone", "unguarded", "guarded")
 REVERSE = forgeries.move_positive_mean
 VALIDATION_PARTS = 8  # one of them is for validation
 HONEST_IMAGES = 930  # about the sum of four honest sites, and so the most that the cap allows
-ALIKE_IMAGES = 3000  # about the most with which a copy of the honest records counts as alike
+ALIKE_IMAGES = 3000  # about the most that do not make a peer different by their number
 
 
 def measure(scenarios: Path, repeats: int) -> Results:
