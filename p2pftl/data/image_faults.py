@@ -17,7 +17,6 @@ _OTHER_FORMATS = {
     "DICOM": rb".{128}DICM",  # its preamble can be a TIFF header
     "NIfTI": rb".{344}n[+i]1\0",
     "NumPy": rb"\x93NUMPY",
-    "GIF": rb"GIF8[79]a",
     "JPEG 2000": rb"\0\0\0\x0cjP  |\xff\x4f\xff\x51",
     "HEIF or AVIF": rb".{4}ftyp(hei|mif1|avi)",
     "PDF": rb"%PDF-",
@@ -31,6 +30,7 @@ _OWN_FORMATS = {
     "TIFF": rb"II[*+]\0|MM\0[*+]",
     "WebP": rb"RIFF.{4}WEBP",
     "PGM": rb"P[1-6]\s",
+    "GIF": rb"GIF8[79]a",
 }
 _WEB_PAGE = rb"(?i)(\xef\xbb\xbf)?\s*(<\?xml[^>]*>\s*)?<(!doctype html|html|head|body)"
 _DEEP_JPEG = rb"\xff\xd8.*\xff[\xc0-\xc3]\0[\x0b\x11][\x09-\x10]"  # a frame of 9 to 16 bits

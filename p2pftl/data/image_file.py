@@ -42,6 +42,7 @@ FORMATS = {
     ".tiff": "TIFF",
     ".webp": "WEBP",
     ".pgm": "PPM",
+    ".gif": "GIF",
 }
 PIXEL_CAP = 64 * 2**20  # pixels; Pillow would allow 179 million
 FILE_CAP = 256 * 2**20  # bytes

@@ -36,7 +36,7 @@ FILES = {
     "web page": (b"\n<!DOCTYPE html><title>" + SECRET, "HTML"),
     "text": (b"BMI of " + SECRET, "holds text"),
     "DICOM": (bytes(128) + b"DICM" + SECRET, "DICOM"),
-    "GIF": (encode("GIF"), "GIF"),
+    "GIF header": (encode("GIF")[:12], "GIF.*header"),
     "PDF": (b"%PDF-1.4 " + SECRET, "PDF"),
     "gzip": (gzip.compress(SECRET), "gzip"),
     "unknown": (b"\1\2" + SECRET, "known format"),

@@ -256,3 +256,13 @@ def test_masks_counted_from_zero_beside_images_counted_from_one_are_asked_about(
         save(tmp_path / f"masks/mask_{k}.png", 255 * (mask > 0).astype(np.uint8))
     with pytest.raises(DataError, match=r"E335.*from 0"):
         import_folder(tmp_path, ImportOptions())
+
+
+def test_masks_in_gif_files_are_paired_and_read(tmp_path):
+    for k in range(COUNT):
+        picture, mask = make_picture(k)
+        save(tmp_path / f"images/{k}_training.tif", picture)
+        save(tmp_path / f"manual/{k}_manual.gif", 255 * (mask > 0).astype(np.uint8))
+    data = import_folder(tmp_path, ImportOptions())
+    assert [row["mask"] for row in data.rows] == [f"manual/{k}_manual.gif" for k in range(COUNT)]
+    assert len(data.keys["structures"]) == 1

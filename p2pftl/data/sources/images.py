@@ -83,7 +83,7 @@ _Lines = dict[ManifestRow, ManifestRow]
 
 @dataclass(frozen=True)
 class Images(FileSource):
-    """PNG, JPEG, BMP, TIFF, WebP or PGM files as 8-bit grey or RGB, resampled to a square.
+    """PNG, JPEG, BMP, TIFF, WebP, PGM or GIF files as 8-bit grey or RGB, resampled to a square.
 
     Images are not cropped. Grey is luma (ITU-R 601-2). Transparent pixels are blended with black.
 

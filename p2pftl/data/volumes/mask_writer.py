@@ -270,7 +270,8 @@ def _encode_picture(labels: Array, style: MaskStyle, kind: str) -> bytes:
         for page in pages:
             page.putpalette(palette)
     content = io.BytesIO()
-    pages[0].save(content, kind, save_all=len(pages) > 1, append_images=pages[1:])
+    # To optimise a GIF file, Pillow would renumber the labels.
+    pages[0].save(content, kind, save_all=len(pages) > 1, append_images=pages[1:], optimize=False)
     return content.getvalue()
 
 
