@@ -40,6 +40,8 @@ ID_COLUMNS = {
     "seriesinstanceuid": "series",
     "studyinstanceuid": "study",
     "accessionnumber": "accession",
+    "accessionno": "accession",
+    "accession": "accession",
     "patientid": "patient",
 }
 BAG_COLUMNS = ("study", "series")  # the coarser column is used if its labels agree

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from p2pftl.data.dicom.header_ids import PATIENT_ID
+from p2pftl.data.dicom.header_ids import INSTITUTION, PATIENT_ID
 from p2pftl.data.tables import TABLE_SUFFIXES
 
 Task = Literal["classification", "multilabel", "regression", "detection", "segmentation"]
@@ -67,9 +67,10 @@ class ImportOptions:
         return [name.strip().lower() for name in (self.patient_column or "").split(",")]
 
     @property
-    def header_scope(self) -> list[str]:
-        """The columns within which PatientID counts the patients, as in "site,PatientID"."""
-        return self.patient_parts[:-1] if self.patient_parts[-1] == PATIENT_ID else []
+    def header_tags(self) -> dict[str, str]:
+        """The DICOM tags that the user has named in the place of columns, by the column to fill."""
+        named = {**self.columns, **{name: name for name in self.patient_parts[:-1]}}
+        return {column: tag for column, tag in named.items() if tag in (PATIENT_ID, INSTITUTION)}
 
     def has_field(self, name: str) -> bool:
         """Return whether the template `files` has a field such as {label}."""

@@ -33,13 +33,13 @@ UNKNOWN_SITE = "unknown"
 def add_origins(
     data: ImportedData, reader: TableReader, layout: StatedLayout | None
 ) -> ImportedData:
-    """Fill the columns patient, site, scanner, split and split_group.
+    """Fill the columns patient, site, scanner and split from the template and the tables.
 
     Args:
         reader: a reader whose images are the files of the cases
 
     Raises:
-        DataError: E335 for an unclear table, E334 for an unknown name in `--patient-column`
+        DataError: E335 for an unclear table
     """
     root = data.path
     if layout:
@@ -66,11 +66,34 @@ def add_origins(
                 for row in data.rows
             ]
             data = replace(data, rows=rows, notes=[*data.notes, *notes])
-    if data.is_dicom and reader.options.header_scope and "patient" not in data.stated:
-        rows = [*add_header_ids(root, data.rows)]
-        data = replace(data, rows=rows, stated={**data.stated, "patient": "the DICOM headers"})
+    return data
+
+
+def settle_patients(data: ImportedData, options: ImportOptions) -> ImportedData:
+    """Copy the named DICOM tags, and qualify the stated patients. Without any, guess groups.
+
+    Raises:
+        DataError: E334 for an unknown name in `--patient-column`
+    """
+    tags = {
+        column: tag
+        for column, tag in options.header_tags.items()
+        if column != "file"
+        and tag not in data.rows[0]
+        and not data.stated.get(column, "").startswith(f"the column {tag} ")
+    }
+    if (
+        tags == {"patient": PATIENT_ID}
+        and "patient" not in data.stated
+        and not options.patient_parts[1:]
+    ):
+        tags = {}  # a run reads the PatientIDs itself, so no copy can go stale
+    if data.is_dicom and tags:
+        rows = [*add_header_ids(data.path, data.rows, data.id_column, tags)]
+        origins = dict.fromkeys(tags, "the DICOM headers")
+        data = replace(data, rows=rows, stated={**data.stated, **origins})
     if any(row.get("patient") for row in data.rows):
-        return _qualify_patients(data, reader.options)
+        return _qualify_patients(data, options)
     return data if data.is_dicom else _guess_groups(data)
 
 
@@ -82,14 +105,16 @@ def check_patients_are_clear(data: ImportedData, options: ImportOptions) -> None
     Raises:
         DataError: E335, unless `--patient-column` answers the question
     """
-    if options.patient_column or data.id_column != "file" or not data.rows:
+    if options.patient_column or not data.rows:
         return
     rows = data.rows
     column = re.match(r"the column (.+) of ", data.stated.get("patient", ""))
     name = column[1] if column else "patient"
-    if data.is_dicom and "patient" not in data.stated:
-        rows = [*add_header_ids(data.path, rows)]
-        name = "PatientID"
+    if data.is_dicom:
+        unstated = {} if "patient" in data.stated else {"patient": PATIENT_ID}
+        tags = {INSTITUTION: INSTITUTION, **unstated}
+        rows = [*add_header_ids(data.path, rows, data.id_column, tags)]
+        name = "PatientID" if unstated else name
     others = (one for one in rows[0] if one not in ("label", "split"))
     folders = [one for one in others if all(row.get(one) in _list_folders(row) for row in rows)]
     for scope in ("site", INSTITUTION, *folders):
@@ -101,7 +126,7 @@ def check_patients_are_clear(data: ImportedData, options: ImportOptions) -> None
 
 def check_dicom_patients_are_whole(data: ImportedData) -> None:
     """Raise E306 if {patient} has several values for one PatientID, which would divide a person."""
-    rows = add_header_ids(data.path, data.rows, PATIENT_ID)
+    rows = add_header_ids(data.path, data.rows, "file", {PATIENT_ID: PATIENT_ID})
     by_id = collect_values((row[PATIENT_ID], row["patient"]) for row in rows)
     count = sum(len(own) > 1 for key, own in by_id.items() if key)
     if count and len(by_id) > 1:  # otherwise the one id is a placeholder
@@ -160,7 +185,7 @@ def _fill_column(
 
 
 def _list_folders(row: Row) -> list[str]:
-    return row["file"].split("/")[:-1]
+    return row.get("file", "").split("/")[:-1]
 
 
 def _ids_restart(rows: Sequence[Row], column: str) -> bool:

@@ -17,7 +17,6 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import explain_unsupported_file, is_folder, open_file
-from p2pftl.data.dicom.header_ids import PATIENT_ID
 from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.files import LFS_POINTER, POINTER_CAP, is_stray_file, is_text_file
 from p2pftl.data.findings import SkipReason, summarize_skip_reasons
@@ -35,7 +34,7 @@ from p2pftl.importing.layouts.label_tables import TableReader, read_tables
 from p2pftl.importing.layouts.names import name_table
 from p2pftl.importing.nnunet import NNUNET_FILE, import_nnunet, is_nnunet_folder
 from p2pftl.importing.options import ImportOptions
-from p2pftl.importing.patients import add_origins, check_dicom_patients_are_whole
+from p2pftl.importing.patients import add_origins, check_dicom_patients_are_whole, settle_patients
 from p2pftl.importing.picture_masks import STRAY_FILES, add_picture_structures
 from p2pftl.importing.pictures import import_pictures, measure_pictures
 from p2pftl.importing.scans import SAMPLED_FILES, import_scans
@@ -92,6 +91,8 @@ def import_folder(folder: Path, options: ImportOptions) -> ImportedData:
             keys = layout.file_keys if layout else {}
             reader = TableReader(cases, tables, options, data.is_dicom, keys)
             data = add_origins(data, reader, layout)
+        if data.rows:
+            data = settle_patients(data, options)
     except DataError as error:
         for path in {Path(table.name) for table in tables} - {options.table}:
             error.where = error.where.replace(str(path), f"{root}: {name_table(path)}")
@@ -315,8 +316,9 @@ def _check_options_are_used(
         problem = f"found no {labels} that could be paired with the images"
         raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
     used = [name for table in tables if Path(table.name) in data.tables for name in table.columns]
-    in_headers = [PATIENT_ID] if data.is_dicom else []
-    for name in {*options.columns.values()}.difference(used, in_headers):
+    for name in {*options.columns.values()}.difference(
+        used, options.header_tags.values() if data.is_dicom else ()
+    ):
         problem = f"no table that describes the cases has a column {name}"
         fix = suggest_name(name, used) if used else "--file-column names the column of the files"
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)

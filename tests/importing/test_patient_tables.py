@@ -112,3 +112,39 @@ def test_patient_ids_that_restart_at_each_site_are_divided_only_if_the_user_says
     assert count_patients(root, ImportOptions(files=files, patient_column="PatientID")) == 8
     divided = ImportOptions(files=files, patient_column=f"{scope},PatientID")
     assert count_patients(root, divided) == 16
+
+
+@pytest.mark.parametrize(("patient_column", "patients"), [("mrn", 8), ("InstitutionName,mrn", 16)])
+def test_table_of_accession_numbers_gets_its_sites_and_patients_from_the_named_tags(
+    tmp_path, patient_column, patients
+):
+    root = tmp_path / "data"
+    root.mkdir()
+    lines = ["Accession No,MRN,label"]
+    for k in range(16):
+        tags = {"AccessionNumber": f"A{k}", "InstitutionName": SITES[k % 2]}
+        save(make_slice(draw_slice(k), k, PatientID=f"x{k}", **tags), root / f"{k}.dcm")
+        lines.append(f"A{k},{1 + k // 2},{'ab'[k // 2 % 2]}")
+    write_file(root / "export.csv", "\n".join(lines))
+    with pytest.raises(DataError, match=r"E335.*institutionname,mrn"):
+        check_patients_are_clear(import_folder(root, ImportOptions()), ImportOptions())
+    options = ImportOptions(patient_column=patient_column, site_column="InstitutionName")
+    assert [row["site"] for row in import_folder(root, options).rows] == 8 * ["nord", "sued"]
+    assert count_patients(root, options) == patients
+    assert count_patients(root, ImportOptions(patient_column="PatientID")) == 16
+
+
+def test_headerless_table_of_study_folders_that_contradicts_the_top_folders_is_asked_about(
+    tmp_path,
+):
+    root = tmp_path / "set-v1"
+    lines = []
+    for k in range(24):
+        study = f"{('elbow', 'wrist')[k % 2]}/patient{k}/study1"
+        write_file(root / study / "image1.png", make_noise(k))
+        lines.append(f"set-v1/{study}/,{k // 2 % 2}")
+    write_file(root / "studies.csv", "\n".join(lines))
+    with pytest.raises(DataError, match="E335"):
+        import_folder(root, ImportOptions())
+    rows = import_folder(root, ImportOptions(labels=root / "studies.csv")).rows
+    assert [row["label"] for row in rows] == [f"{k // 2 % 2}" for k in range(24)]

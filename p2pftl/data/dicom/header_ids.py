@@ -1,54 +1,76 @@
-"""Read the PatientID and the institution of the DICOM files that the rows of a table name."""
+"""Copy the PatientID and the institution from DICOM headers into the rows of a table."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from p2pftl.data.cache.decode_cache import ListedFile
+from p2pftl.data.cells import normalize_id
+from p2pftl.data.column_aliases import simplify_column_name
 from p2pftl.data.dicom.folder import FolderReader
 from p2pftl.data.dicom.patient_ids import is_placeholder_id
-from p2pftl.data.grouping import group_by
+from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.issuers import simplify_issuer
-from p2pftl.data.manifest import list_table_paths
+from p2pftl.data.manifest import ID_COLUMNS, list_table_paths
 
 PATIENT_ID = "patientid"
 INSTITUTION = "institutionname"
 _Row = Mapping[str, str]
 
 
-def add_header_ids(root: Path, rows: Sequence[_Row], column: str = "patient") -> Iterator[_Row]:
-    """Yield the rows with their PatientID in `column`, and the further cell `INSTITUTION`.
+def add_header_ids(
+    root: Path, rows: Sequence[_Row], id_column: str, tags: Mapping[str, str]
+) -> Iterator[_Row]:
+    """Yield the rows with further cells from the headers of their CT slices.
 
-    A row whose folder holds several patients becomes a row for each file. A placeholder such as
-    ANONYMOUS gives an empty id, and so does a row without a readable CT slice.
+    A folder whose slices differ in these cells becomes a row for each file. The cells are empty if
+    the slices of a DICOM id differ, if a row has no readable slice, and for a placeholder such as
+    ANONYMOUS.
 
     Args:
-        root: the folder to which the cells `file` are relative
+        root: the folder of all files, to which the cells `file` are relative
+        id_column: "file", or the column of DICOM ids that replaces it
+        tags: `PATIENT_ID` or `INSTITUTION`, by the column to fill
     """
-    places = {root / row["file"] for row in rows}
-    owners = {}
-    for file in list_table_paths(str(root)):
-        if owner := next(filter(places.__contains__, (file, *file.parents)), None):
-            owners[file] = owner
-    reader = FolderReader("skip", assume_hu=True)
-    slices = reader.read_headers([ListedFile(file, "") for file in owners])
-    by_owner = group_by(slices, lambda entry: owners[entry.file.path])
+    headers = _read_headers(root, {row[id_column] for row in rows}, id_column)
+    empty = dict.fromkeys(tags, "")
     for row in rows:
         by_file = {
-            entry.file.path: _format_cells(column, entry.header.patient, entry.header.institution)
-            for entry in by_owner.get(root / row["file"], ())
+            file: {column: _read_tag(header, tag) for column, tag in tags.items()}
+            for file, header in headers[_normalize_key(row[id_column], id_column)].items()
         }
-        first = next(iter(by_file.values()), _format_cells(column, "", ""))
+        first = next(iter(by_file.values()), empty)
         if all(cells == first for cells in by_file.values()):
             yield {**row, **first}
-            continue
-        for file, cells in by_file.items():
-            yield {**row, **cells, "file": file.relative_to(root).as_posix()}
+        elif id_column == "file":
+            yield from ({**row, **cells, "file": file} for file, cells in by_file.items())
+        else:
+            yield {**row, **empty}
 
 
-def _format_cells(column: str, patient: str, institution: str) -> _Row:
-    return {
-        column: "" if is_placeholder_id(patient) else patient,
-        INSTITUTION: simplify_issuer(institution),
-    }
+def _read_headers(
+    root: Path, ids: set[str], id_column: str
+) -> defaultdict[str, dict[str, SliceHeader]]:
+    """Return the header of each file that belongs to a cell of `id_column`, by that cell."""
+    field = ID_COLUMNS.get(simplify_column_name(id_column))
+    files = [ListedFile(file, "") for file in list_table_paths(str(root))]
+    headers: defaultdict[str, dict[str, SliceHeader]] = defaultdict(dict)
+    for entry in FolderReader("skip", assume_hu=True).read_headers(files):
+        file = entry.file.path.relative_to(root)
+        places = (place.as_posix() for place in (file, *file.parents))
+        key = getattr(entry.header, field) if field else next(filter(ids.__contains__, places), "")
+        headers[_normalize_key(key, id_column)][file.as_posix()] = entry.header
+    return headers
+
+
+def _normalize_key(cell: str, id_column: str) -> str:
+    """Let the id 7 of a table match the header's 007. The folders 7 and 007 stay apart."""
+    return cell if id_column == "file" else normalize_id(cell)
+
+
+def _read_tag(header: SliceHeader, tag: str) -> str:
+    if tag == INSTITUTION:
+        return simplify_issuer(header.institution)
+    return "" if is_placeholder_id(header.patient) else header.patient

@@ -319,7 +319,8 @@ class TableReader:
         return found if len(found) == 1 or not name else self._find_exact_path(name, near) or found
 
     def _find_exact_path(self, name: str, near: Path) -> list[Path]:
-        paths = (normalise_path(base / name) for base in (near, self.folder.root))
+        root = self.folder.root
+        paths = (normalise_path(base / name) for base in (near, root, root.parent))
         return [path for path in paths if path in self._places][:1]
 
     @cached_property

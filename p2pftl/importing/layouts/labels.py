@@ -198,11 +198,12 @@ def _list_rivals_of_folders(
     Several such columns are mostly details such as sex and view. They count only if another column
     repeats the folders, which may then be sites or patients.
     """
-    labelled = (
-        (folders.labels.get(reader.folder.root / row.get("file", "")), row)
+    places = {path: one for file, one in folders.labels.items() for path in (file, file.parent)}
+    rows = [
+        (one.label, row)
         for row in reader.read_rows(matched)
-    )
-    rows = [(one.label, row) for one, row in labelled if one]
+        if (one := places.get(reader.folder.root / row.get("file", "")))
+    ]
     pairs = {
         name: {(folder, row.get(name)) for folder, row in rows} for name in matched.table.columns
     }
