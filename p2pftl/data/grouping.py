@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import TypeVar
 
 Item = TypeVar("Item")
@@ -29,3 +29,9 @@ def collect_values(pairs: Iterable[tuple[Key, Item]]) -> defaultdict[Key, set[It
 def take_most_common(pairs: Iterable[tuple[Key, Item]]) -> dict[Key, Item]:
     """Map each key to the value with which it occurs most often."""
     return dict(pair for pair, _ in reversed(Counter(pairs).most_common()))
+
+
+def sample_evenly(items: Sequence[Item], count: int) -> Sequence[Item]:
+    """Return at most `count` items, evenly spread."""
+    count = min(count, len(items))
+    return [items[k * len(items) // count] for k in range(count)]

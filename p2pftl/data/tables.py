@@ -13,7 +13,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 
@@ -311,3 +311,17 @@ def _make_line_break_error(where: str) -> DataError:
     problem = "a quoted cell spans several lines, and could hide the lines of other patients"
     fix = "remove the stray quotes, the line break or the column"
     return DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+
+
+def list_cells(table: Table, column: str) -> list[str]:
+    """Return the cells of a column, from the first line to the last."""
+    return [cells[column] for _, cells in table.lines]
+
+
+def copy_columns(table: Table, sources: Mapping[str, str]) -> Table:
+    """Return the table with a copy of some columns. `sources` maps each new name to an old one."""
+    lines = tuple(
+        (number, cells | {new: clean_cell(new, cells[old]) for new, old in sources.items()})
+        for number, cells in table.lines
+    )
+    return replace(table, columns=tuple(dict.fromkeys([*table.columns, *sources])), lines=lines)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from pathlib import PureWindowsPath
 
@@ -14,7 +14,7 @@ from p2pftl.data.cells import is_missing, parse_numbers
 from p2pftl.data.column_aliases import ALIASES, SPLIT_NAMES, simplify_column_name
 from p2pftl.data.dicom.header_ids import INSTITUTION
 from p2pftl.data.manifest import BAG_COLUMNS, ID_COLUMNS, ORIGIN_COLUMNS
-from p2pftl.data.tables import Table, clean_cell
+from p2pftl.data.tables import Table, list_cells
 from p2pftl.importing.imported_data import ImportedData
 
 _KNOWN_COLUMNS = (
@@ -29,11 +29,6 @@ _PERSONAL = re.compile(
 _DATE = re.compile(r"\d+([-./])\w+\1\d+")
 _MIN_ID = 10**5  # a larger whole number is taken for an id or a date
 _MAX_CATEGORIES = 50
-
-
-def list_cells(table: Table, column: str) -> list[str]:
-    """Return the cells of a column, from the first line to the last."""
-    return [cells[column] for _, cells in table.lines]
 
 
 def find_column(table: Table, standard: str) -> str | None:
@@ -72,15 +67,6 @@ def make_column_question(table: Table, standard: str, names: Iterable[str]) -> D
     if standard in ("file", "label", "patient", "site"):
         fix += f", or name it by `p2pftl new --{standard}-column NAME`"
     return DataError(codes.AMBIGUOUS_LAYOUT, problem, where=f"{table.name}:1", fix=fix)
-
-
-def copy_columns(table: Table, sources: Mapping[str, str]) -> Table:
-    """Return the table with a copy of some columns. `sources` maps each new name to an old one."""
-    lines = tuple(
-        (number, cells | {new: clean_cell(new, cells[old]) for new, old in sources.items()})
-        for number, cells in table.lines
-    )
-    return replace(table, columns=tuple(dict.fromkeys([*table.columns, *sources])), lines=lines)
 
 
 def drop_unusable_columns(data: ImportedData, wanted: Collection[str] = ()) -> ImportedData:

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from p2pftl.data.annotations import AnnotatedImage
 from p2pftl.data.findings import DataWarning, SkipReason
 
-Item = TypeVar("Item")
 Row = Mapping[str, str]
 """The cells of one case, by column. Paths are relative to the data folder."""
 
@@ -70,12 +69,6 @@ class ImportedData:
     def add_note(self, code: str, problem: str) -> Self:
         """Return a copy with a further note."""
         return replace(self, notes=(*self.notes, DataWarning(code, problem)))
-
-
-def sample_evenly(items: Sequence[Item], count: int) -> Sequence[Item]:
-    """Return at most `count` items, evenly spread."""
-    count = min(count, len(items))
-    return [items[k * len(items) // count] for k in range(count)]
 
 
 def format_cell(root: Path, *files: Path) -> str:

@@ -13,6 +13,7 @@ import numpy as np
 
 from p2pftl.core.errors import DataError
 from p2pftl.data.findings import WarningCollector
+from p2pftl.data.grouping import sample_evenly
 from p2pftl.data.npz_file import is_npz
 from p2pftl.data.sources.images import MIN_GREY_LEVELS
 from p2pftl.data.volumes.cases import Case, parse_case
@@ -21,7 +22,7 @@ from p2pftl.data.volumes.picture_cases import expand_archive
 from p2pftl.data.volumes.picture_masks import parse_label, read_picture_mask
 from p2pftl.data.volumes.pictures import read_picture, round_grey_values
 from p2pftl.data.volumes.scales import OTHER, guess_common_scale
-from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
+from p2pftl.importing.imported_data import ImportedData, Row, format_cell
 from p2pftl.importing.layouts.label_tables import TableReader
 from p2pftl.importing.layouts.names import name_structure
 from p2pftl.importing.name_patterns import MIN_UNNUMBERED_GROUPS

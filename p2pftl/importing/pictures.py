@@ -14,8 +14,9 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import simplify_spelling
+from p2pftl.data.grouping import sample_evenly
 from p2pftl.data.image_file import PictureDecoder
-from p2pftl.importing.imported_data import ImportedData, Row, sample_evenly
+from p2pftl.importing.imported_data import ImportedData, Row
 from p2pftl.importing.layouts.boxes import import_boxes
 from p2pftl.importing.layouts.class_folders import ClassFolders, guess_class_folders
 from p2pftl.importing.layouts.image_folder import ImageFolder

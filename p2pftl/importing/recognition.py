@@ -20,6 +20,7 @@ from p2pftl.data.archives import explain_unsupported_file, is_folder, open_file
 from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.files import LFS_POINTER, POINTER_CAP, is_stray_file, is_text_file
 from p2pftl.data.findings import SkipReason, summarize_skip_reasons
+from p2pftl.data.grouping import sample_evenly
 from p2pftl.data.import_record import list_unlisted_files
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.npz_file import is_npz
@@ -28,7 +29,7 @@ from p2pftl.data.tables import Table
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.formats import is_volume_file
 from p2pftl.importing.arrays import import_archive
-from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
+from p2pftl.importing.imported_data import ImportedData, Row, format_cell
 from p2pftl.importing.layouts.image_folder import ImageFolder, list_image_folder
 from p2pftl.importing.layouts.label_tables import TableReader, read_tables
 from p2pftl.importing.layouts.names import name_table

@@ -17,8 +17,9 @@ from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patients
 from p2pftl.data.dicom.voc_files import read_voc_slice_annotations
 from p2pftl.data.findings import DataWarning
+from p2pftl.data.grouping import sample_evenly
 from p2pftl.data.manifest import list_table_paths
-from p2pftl.importing.imported_data import ImportedData, sample_evenly
+from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.layouts.class_folders import MAX_CLASSES, ClassFolders, guess_class_folders
 from p2pftl.importing.layouts.label_tables import TableReader
 from p2pftl.importing.layouts.labels import (

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from p2pftl.data.column_aliases import is_alias
 from p2pftl.data.manifest import ORIGIN_COLUMNS, find_id_column
-from p2pftl.data.tables import Table, clean_cell
-from p2pftl.importing.columns import copy_columns, find_column, list_cells
+from p2pftl.data.tables import Table, clean_cell, copy_columns, list_cells
+from p2pftl.importing.columns import find_column
 
 
 def accept_synonyms(table: Table, standards: Iterable[str]) -> Table:

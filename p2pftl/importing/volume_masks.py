@@ -14,14 +14,14 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import WarningCollector
-from p2pftl.data.grouping import collect_values
+from p2pftl.data.grouping import collect_values, sample_evenly
 from p2pftl.data.path_names import is_image
 from p2pftl.data.volumes.cases import Case
 from p2pftl.data.volumes.dicom_masks import list_structure_names
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.formats import get_stem, is_volume_file, name_mask_file, read_label_maps
 from p2pftl.data.volumes.volume_finder import IMAGE_NAME, VOLUME_FILE, VolumeFinder
-from p2pftl.importing.imported_data import ImportedData, format_cell, sample_evenly
+from p2pftl.importing.imported_data import ImportedData, format_cell
 from p2pftl.importing.layouts.label_tables import TableReader
 from p2pftl.importing.picture_masks import list_found_pairs, list_imported_cases
 

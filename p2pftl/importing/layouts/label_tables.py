@@ -20,14 +20,14 @@ from p2pftl.data.column_aliases import SPLIT_NAMES, is_alias
 from p2pftl.data.columns import read_cell
 from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import WarningCollector, summarize_skip_reasons
-from p2pftl.data.grouping import group_by
+from p2pftl.data.grouping import group_by, sample_evenly
 from p2pftl.data.manifest import find_id_column
 from p2pftl.data.path_names import MASK_WORD, find_matching_word, normalise_path
 from p2pftl.data.plain_layouts import list_tables
 from p2pftl.data.table_joins import join_files
-from p2pftl.data.tables import Table, read_table
-from p2pftl.importing.columns import copy_columns, find_column, make_column_question
-from p2pftl.importing.imported_data import ImportedData, Row, format_cell, sample_evenly
+from p2pftl.data.tables import Table, copy_columns, read_table
+from p2pftl.importing.columns import find_column, make_column_question
+from p2pftl.importing.imported_data import ImportedData, Row, format_cell
 from p2pftl.importing.layouts.image_folder import MASK, ImageFolder
 from p2pftl.importing.layouts.names import name_table
 from p2pftl.importing.options import ImportOptions
@@ -67,11 +67,6 @@ class MatchedTable:
             *self.sources.values(),
         }
         return [name for name in self.table.columns if name not in known]
-
-    def name_column(self, standard: str, name: str) -> MatchedTable:
-        """Return the table with the column `name` in the role of a standard one."""
-        table = copy_columns(self.table, {standard: name})
-        return replace(self, table=table, sources={**self.sources, standard: name})
 
 
 def read_tables(files: Sequence[Path], given: Path | None) -> list[Table]:

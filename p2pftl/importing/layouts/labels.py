@@ -12,7 +12,8 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.data.cells import parse_numbers, parse_value
 from p2pftl.data.path_names import list_folders_along_path
-from p2pftl.importing.columns import list_cells, make_column_question
+from p2pftl.data.tables import copy_columns, list_cells
+from p2pftl.importing.columns import make_column_question
 from p2pftl.importing.imported_data import ImportedData, format_cell
 from p2pftl.importing.layouts.class_folders import MAX_CLASSES, ClassFolders
 from p2pftl.importing.layouts.label_tables import MatchedTable, TableReader
@@ -180,7 +181,8 @@ def _use_remaining_column(matched: MatchedTable) -> MatchedTable:
         error = make_column_question(matched.table, "label", matched.other_columns)
         error.fix += "; for several columns of 0 and 1, add --task multilabel"
         raise error
-    named = matched.name_column("label", column)
+    table = copy_columns(matched.table, {"label": column})
+    named = replace(matched, table=table, sources={**matched.sources, "label": column})
     if not _could_be_classes(cells := list_cells(matched.table, column)):
         raise _make_regression_question(named, len({*cells}))
     return named

@@ -25,11 +25,10 @@ from PIL import Image
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import read_file_change_signature
 from p2pftl.data.class_names import simplify_spelling
-from p2pftl.data.grouping import group_by
+from p2pftl.data.grouping import group_by, sample_evenly
 from p2pftl.data.image_file import read_image
 from p2pftl.data.path_names import SPLIT_WORD, find_matching_word, is_image
 from p2pftl.data.volumes.formats import get_suffix, read_volume_file
-from p2pftl.importing.imported_data import sample_evenly
 from p2pftl.importing.layouts.names import is_image_folder_name
 
 VOTERS = 9  # pictures of a group that are opened

@@ -31,11 +31,11 @@ from p2pftl.core.utils.progress import track_items
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, Sample
+from p2pftl.data.grouping import sample_evenly
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.fingerprint import CaseFingerprint, StructureFingerprint
 from p2pftl.data.volumes.normalisation import GREY_WINDOW, PER_IMAGE, resolve_window
 from p2pftl.data.volumes.scales import HU, NO_AIR, SHIFTED
-from p2pftl.importing.imported_data import sample_evenly
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.shards import divide_among_twins, list_scenario_samples
 

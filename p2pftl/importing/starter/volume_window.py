@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from p2pftl.core.errors import DataError
+from p2pftl.data.grouping import sample_evenly
 from p2pftl.data.manifest import resolve_cell_path
 from p2pftl.data.volumes.cases import parse_channel
 from p2pftl.data.volumes.formats import read_volume_file
@@ -15,7 +16,7 @@ from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.normalisation import PER_IMAGE
 from p2pftl.data.volumes.scales import OTHER, SHIFTED, guess_common_scale
 from p2pftl.data.volumes.volume_finder import VolumeFinder
-from p2pftl.importing.imported_data import ImportedData, sample_evenly
+from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.volume_masks import SAMPLED_CASES
 
 _WINDOWS = {SHIFTED: [750, 1500], OTHER: PER_IMAGE}
