@@ -57,7 +57,7 @@ def import_scans(reader: TableReader, scans: Sequence[Path]) -> ImportedData:
     headers = FolderReader("skip", assume_hu=True).read_headers(sample)
     if is_dicom and not headers:
         problem = f"the folder contains {len(scans):,} DICOM files, but no readable CT slice"
-        fix = "give a folder of CT series; convert MR or PET to NIfTI first"
+        fix = "give a folder of CT series; convert MR or PET to NIfTI, and radiographs to PNG"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=str(root), fix=fix)
     finds_boxes = is_dicom and options.allows("detection")
     box_tables = [one for one in reader.tables if finds_boxes and has_box_columns(one.columns)]

@@ -266,3 +266,13 @@ def test_masks_in_gif_files_are_paired_and_read(tmp_path):
     data = import_folder(tmp_path, ImportOptions())
     assert [row["mask"] for row in data.rows] == [f"manual/{k}_manual.gif" for k in range(COUNT)]
     assert len(data.keys["structures"]) == 1
+
+
+def test_preview_that_is_named_after_the_mask_is_not_taken_for_its_input(tmp_path):
+    for k in range(COUNT):
+        picture, mask = make_picture(k)
+        save(tmp_path / f"frames/{k}.png", picture)
+        save(tmp_path / f"previews/{k}_mask_bbox.png", np.flipud(picture))
+        save(tmp_path / f"drawn/{k}_mask.png", 255 * (mask > 0).astype(np.uint8))
+    with pytest.raises(DataError, match="E335"):
+        import_folder(tmp_path, ImportOptions())

@@ -27,7 +27,7 @@ from p2pftl.data.archives import read_file_change_signature
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.grouping import group_by, sample_evenly
 from p2pftl.data.image_file import read_image
-from p2pftl.data.path_names import SPLIT_WORD, find_matching_word, is_image
+from p2pftl.data.path_names import MASK_WORD, SPLIT_WORD, find_matching_word, is_image
 from p2pftl.data.volumes.formats import get_suffix, read_volume_file
 from p2pftl.importing.layouts.names import is_image_folder_name
 
@@ -243,7 +243,11 @@ def _find_images(names: dict[Path, _Name], masks: set[Path]) -> Iterator[tuple[P
         fitting = ([one for one in found if fits(images[one].words, words)] for found in tried)
         ranks = group_by(
             next(filter(None, fitting), []),
-            lambda one: (len(images[one].words & words), is_image_folder_name(one.parent.name)),
+            # A picture that is named after its mask is a preview, which shows the answer.
+            lambda one: (
+                sum(not MASK_WORD.fullmatch(word) for word in images[one].words & words),
+                is_image_folder_name(one.parent.name),
+            ),
         )
         return ranks.get(max(ranks, default=(0, False)), [])
 

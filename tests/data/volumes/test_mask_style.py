@@ -57,6 +57,16 @@ def test_perfect_prediction_equals_the_mask_picture(
         np.testing.assert_array_equal(found.convert("RGB"), given.convert("RGB"))
 
 
+@pytest.mark.parametrize("encode", [np.array([0, 255, 255], np.uint8).take, with_palette])
+def test_perfect_prediction_has_the_colours_of_a_gif_mask(tmp_path: Path, encode: Any) -> None:
+    data = write_pictures(tmp_path / "data", "images/{}.jpg", "masks/{}.gif", encode)
+    with (
+        Image.open(write_perfect_prediction(data)["mask"]) as found,
+        Image.open(data / "masks/0.gif") as given,
+    ):
+        np.testing.assert_array_equal(found.convert("RGB"), given.convert("RGB"))
+
+
 def test_structures_from_separate_files_get_separate_files(tmp_path: Path) -> None:
     data = write_pictures(tmp_path / "data", mask="masks/{name}/{}.png")
     with (
