@@ -113,11 +113,11 @@ def read_used_links(title: str, folder: Path) -> Panel:
 
 
 def run_page(folder: Path) -> None:
-    """Save the page's files in `folder`, and run its commands that have `--out` there."""
+    """Save the page's files in `folder`, and run its network with each `--out` there."""
     page = PAGE.read_text("utf-8")
     for name, text in re.findall(r"```\w+ save=(\S+)\n(.*?)```", page, re.DOTALL):
         (folder / name).write_text(text, "utf-8")
-    for command in re.findall(r"^\$ (p2pftl run .*--out .*)", page, re.MULTILINE):
+    for command in re.findall(r"^\$ (p2pftl run network.yaml .*--out .*)", page, re.MULTILINE):
         words = shlex.split(f"{command} --executor local --no-report --quiet")
         subprocess.run([sys.executable, "-m", *words], cwd=folder, check=True)
 

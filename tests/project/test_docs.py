@@ -153,7 +153,7 @@ def save_files(page: str, folder: Path) -> None:
 
 
 def run_tutorial(docs_folder: Path) -> None:
-    """Leave what the first tutorial leaves, from a network that needs no download."""
+    """Leave what the tutorial on own images leaves, from a network that needs no download."""
     write_pictures(docs_folder / "pictures", 1, learnable=True, count=20)
     write_pictures(docs_folder / "new", 2, learnable=True, count=1)
     (docs_folder / "lungs.yaml").write_text(yaml.safe_dump(SCENARIO))
