@@ -100,11 +100,17 @@ def run_variant(scenario: Path, variant: str, seed: int, out: Path, **keys: Any)
 
 
 def tune_variant(
-    scenario: Path, variant: str, grid: Grid, metric: str, seeds: Sequence[int], out: Path
+    scenario: Path,
+    variant: str,
+    grid: Grid,
+    metric: str,
+    seeds: Sequence[int],
+    out: Path,
+    **keys: Any,
 ) -> dict[str, Any]:
     """Search the grid for a variant's highest test score, averaged over the twins and `seeds`.
 
-    The runs are kept in `out/VALUE/seed-SEED`.
+    The runs have these `keys` changed, and are kept in `out/VALUE/seed-SEED`.
 
     Returns:
         The `tried` values with their scores, and the `best` value.
@@ -114,7 +120,7 @@ def tune_variant(
         scores = []
         for seed in seeds:
             folder = out / str(value) / f"seed-{seed}"
-            run_variant(scenario, variant, seed, folder, **{grid.key: value})
+            run_variant(scenario, variant, seed, folder, **keys, **{grid.key: value})
             scores.append(p2pftl.open(folder).summary["mean"][metric])
         return fmean(scores)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,6 +17,7 @@ from studies.study import HOME, load_study, read_results
 
 PAGES = HOME.parent / "docs" / "results"
 PANEL_WIDTH, LEGEND_HEIGHT = 90, 12  # mm
+MAX_COLUMNS = 3
 DPI = 150
 
 
@@ -42,13 +44,15 @@ def hash_panels(panels: Sequence[Chart]) -> str:
 
 
 def save_picture(panels: Sequence[Chart], file: Path) -> None:
-    """Draw charts side by side, above the legend of the last."""
-    height = max(panel.size[1] for panel in panels) + LEGEND_HEIGHT
-    size = PANEL_WIDTH * max(1.5, len(panels)) / MM_PER_INCH, height / MM_PER_INCH
+    """Draw charts in rows of equal length, above the legend of the last."""
+    rows = math.ceil(len(panels) / MAX_COLUMNS)
+    columns = math.ceil(len(panels) / rows)
+    height = rows * max(panel.size[1] for panel in panels) + LEGEND_HEIGHT
+    size = PANEL_WIDTH * max(1.5, columns) / MM_PER_INCH, height / MM_PER_INCH
     with style.context(STYLE):
         figure = Figure(size, layout="constrained")
         for index, panel in enumerate(panels, 1):
-            panel.draw(figure.add_subplot(1, len(panels), index))
+            panel.draw(figure.add_subplot(rows, columns, index))
         handles, labels = figure.axes[-1].get_legend_handles_labels()
         entries = dict(zip(labels, handles, strict=True))
         figure.legend(entries.values(), entries, loc="outside lower center", ncols=3 * len(panels))

@@ -262,7 +262,7 @@ def test_grid_grows_until_best_value_has_no_untried_neighbour(
         ("two-stage", 5),
         ("universal", 2),
         ("joining", 5),
-        ("faults", 1),
+        ("faults", 25),
         ("defences", 3),
         ("radiographs", 4),
     ],
