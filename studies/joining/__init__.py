@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from pathlib import Path
 
 from p2pftl.experiments.comparison.output.charts import INTERVAL_BAND, VariantCurves
@@ -77,12 +76,12 @@ def tabulate_countries(results: Results) -> Table:
     return Table(["method", "members", "difference", "unseen site", "difference"], rows)
 
 
-def tabulate_small_sites(results: Results, names: Iterable[str]) -> Table:
+def tabulate_small_sites(results: Results) -> Table:
     """Tabulate the methods' mean gains by the size of the site, and their worst gains."""
     by_size = [results[f"{size} patients"] for size in SIZES]
     alone = [f"{100 * methods['local']['auroc']:.1f}" for methods in by_size]
     rows: list[list[str | None]] = [["AUROC of local", *alone, None]]
-    for name in names:
+    for name in COUNTRY_METHODS:
         if name != "local":
             gains = [to_percent(methods[name]["gain"]) for methods in by_size]
             worst = min(gain for methods in by_size for gain in methods[name]["trials"])
@@ -127,8 +126,7 @@ def build_tables(results: Results) -> dict[str, Table]:
     headings = "data", ">apparent AUROC", ">site alone", ">site share", "warning"
     return tables | {
         "countries": tabulate_countries(results),
-        "small": tabulate_small_sites(results, COUNTRY_METHODS),
-        "readme": tabulate_small_sites(results, ("gossip", "fedavg", "private")),
+        "small": tabulate_small_sites(results),
         "tuning": tabulate_tuning(results),
         "confounded": Table(headings, rows),
     }

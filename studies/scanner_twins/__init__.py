@@ -29,7 +29,6 @@ METHODS = {
 }
 AUROCS = {"site_auroc": "AUROC within sites", "auroc": "AUROC on all patients"}
 SCORES = {"accuracy": "accuracy", "precision": "precision", "recall": "recall", "f1": "F1"}
-README_METHODS = ("gossip", "local", "fedavg", "pooled")
 COMMUNICATING = ("gossip", "private", "fedavg", "clustered", "scratch")
 
 
@@ -50,17 +49,6 @@ def tabulate_aurocs(methods: Variants, *metrics: str) -> Table:
         if name in methods
     ]
     return Table(["method", *(x for m in metrics for x in (AUROCS[m], "difference"))], rows)
-
-
-def tabulate_readme(methods: Variants) -> Table:
-    """Tabulate the main methods' AUROC with the bytes that they sent until convergence."""
-    sent = {name: f"{methods[name]['converged'][2] / 1e6:.0f} MB" for name in COMMUNICATING}
-    sent |= {"local": "nothing", "pooled": "all images"}
-    rows = []
-    for name in README_METHODS:
-        auroc = methods[name]["site_auroc"]
-        rows.append([METHODS[name], format_interval(auroc), format_difference(auroc), sent[name]])
-    return Table(["method", AUROCS["site_auroc"], "difference", "sent"], rows)
 
 
 def tabulate_tuning(results: Results) -> Table:
@@ -89,7 +77,6 @@ def build_tables(results: Results) -> dict[str, Table]:
         "nodules": tabulate_scores(
             nodules, METHODS, {"site_auroc": AUROCS["site_auroc"], **SCORES}
         ),
-        "readme": tabulate_readme(nodules),
         "slices": tabulate_aurocs(slices, *AUROCS),
         "tuning": tabulate_tuning(results),
         "convergence": tabulate_convergence(results),
