@@ -12,7 +12,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.data.cells import is_missing, parse_numbers
 from p2pftl.data.column_aliases import ALIASES, SPLIT_NAMES, simplify_column_name
-from p2pftl.data.dicom.header_ids import INSTITUTION
+from p2pftl.data.dicom.header_ids import ID_SCOPES
 from p2pftl.data.manifest import BAG_COLUMNS, ID_COLUMNS, ORIGIN_COLUMNS
 from p2pftl.data.tables import Table, list_cells
 from p2pftl.importing.imported_data import ImportedData
@@ -21,7 +21,7 @@ _KNOWN_COLUMNS = (
     *("file", "label", "mask", *ORIGIN_COLUMNS, *BAG_COLUMNS, "split_group", "original", "exclude"),
     *("kernel", "slice_mm", "structures", "mask_names", "mask_values", "channel"),
 )
-_DICOM_COLUMNS = (*ID_COLUMNS, "issuerofpatientid", INSTITUTION)
+_DICOM_COLUMNS = (*ID_COLUMNS, *ID_SCOPES)
 _PERSONAL = re.compile(
     r"^(?!site|hospital|scanner|model|class|kernel|protocol).*name|birth|geburt|address|phone|email"
     r"|^(dob|born|zip.*|post(al)?code|ssn|first|last|(pre)?nom|nombre|apellidos?)$"

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from p2pftl.data.dicom.header_ids import INSTITUTION, PATIENT_ID
+from p2pftl.data.dicom.header_ids import ID_SCOPES, PATIENT_ID
 from p2pftl.data.tables import TABLE_SUFFIXES
 
 Task = Literal["classification", "multilabel", "regression", "detection", "segmentation"]
@@ -70,7 +70,7 @@ class ImportOptions:
     def header_tags(self) -> dict[str, str]:
         """The DICOM tags that the user has named in the place of columns, by the column to fill."""
         named = {**self.columns, **{name: name for name in self.patient_parts[:-1]}}
-        return {column: tag for column, tag in named.items() if tag in (PATIENT_ID, INSTITUTION)}
+        return {column: tag for column, tag in named.items() if tag in (PATIENT_ID, *ID_SCOPES)}
 
     def has_field(self, name: str) -> bool:
         """Return whether the template `files` has a field such as {label}."""

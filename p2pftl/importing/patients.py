@@ -15,7 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cells import normalize_id
-from p2pftl.data.dicom.header_ids import INSTITUTION, PATIENT_ID, add_header_ids
+from p2pftl.data.dicom.header_ids import ID_SCOPES, PATIENT_ID, add_header_ids
 from p2pftl.data.grouping import collect_values
 from p2pftl.data.manifest import ORIGIN_COLUMNS
 from p2pftl.data.sources.table_patients import ids_restart_at_sites
@@ -112,12 +112,12 @@ def check_patients_are_clear(data: ImportedData, options: ImportOptions) -> None
     name = column[1] if column else "patient"
     if data.is_dicom:
         unstated = {} if "patient" in data.stated else {"patient": PATIENT_ID}
-        tags = {INSTITUTION: INSTITUTION, **unstated}
+        tags = {tag: tag for tag in ID_SCOPES} | unstated
         rows = [*add_header_ids(data.path, rows, data.id_column, tags)]
         name = "PatientID" if unstated else name
     others = (one for one in rows[0] if one not in ("label", "split"))
     folders = [one for one in others if all(row.get(one) in _list_folders(row) for row in rows)]
-    for scope in ("site", INSTITUTION, *folders):
+    for scope in ("site", *ID_SCOPES, *folders):
         if _ids_restart(rows, scope):
             problem = "each site seems to count its patients from the start: is one id one person?"
             fix = f"if so, add --patient-column '{name}'; if not, --patient-column '{scope},{name}'"

@@ -32,11 +32,11 @@ def write_site_pictures(root):
     write_file(root / "liste.csv", "\n".join(lines))
 
 
-def write_site_slices(root, pattern, has_institutions):
+def write_site_slices(root, pattern, tag):
     for k in range(16):
         site = SITES[k % 2]
-        institution = site if has_institutions else ""
-        data = make_slice(draw_slice(k), k, PatientID=f"{1 + k // 2}", InstitutionName=institution)
+        tags = {} if tag == "site" else {tag: site}
+        data = make_slice(draw_slice(k), k, PatientID=f"{1 + k // 2}", **tags)
         file = root / pattern.format(site=site, label="ab"[k // 2 % 2], id=k)
         file.parent.mkdir(parents=True, exist_ok=True)
         save(data, file)
@@ -98,6 +98,7 @@ def test_ids_that_restart_in_the_folders_of_an_unknown_column_are_asked_about(tm
     ("pattern", "files", "scope"),
     [
         ("{label}/{id}.dcm", None, "InstitutionName"),
+        ("{label}/{id}.dcm", None, "IssuerOfPatientID"),
         ("{site}/{label}/{id}.dcm", "{site}/{label}/{id}.dcm", "site"),
     ],
 )
@@ -105,7 +106,7 @@ def test_patient_ids_that_restart_at_each_site_are_divided_only_if_the_user_says
     tmp_path, pattern, files, scope
 ):
     root = tmp_path / "data"
-    write_site_slices(root, pattern, has_institutions=not files)
+    write_site_slices(root, pattern, scope)
     options = ImportOptions(files=files)
     with pytest.raises(DataError, match=f"(?i)E335.*{scope},PatientID"):
         check_patients_are_clear(import_folder(root, options), options)

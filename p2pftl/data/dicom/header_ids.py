@@ -1,4 +1,4 @@
-"""Copy the PatientID and the institution from DICOM headers into the rows of a table."""
+"""Copy the PatientID, its issuer and the institution from DICOM headers into a table."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from p2pftl.data.manifest import ID_COLUMNS, list_table_paths
 
 PATIENT_ID = "patientid"
 INSTITUTION = "institutionname"
+ISSUER = "issuerofpatientid"
+ID_SCOPES = (INSTITUTION, ISSUER)  # the tags within which a PatientID may be unique
 _Row = Mapping[str, str]
 
 
@@ -32,7 +34,7 @@ def add_header_ids(
     Args:
         root: the folder of all files, to which the cells `file` are relative
         id_column: "file", or the column of DICOM ids that replaces it
-        tags: `PATIENT_ID` or `INSTITUTION`, by the column to fill
+        tags: `PATIENT_ID` or one of `ID_SCOPES`, by the column to fill
     """
     headers = _read_headers(root, {row[id_column] for row in rows}, id_column)
     empty = dict.fromkeys(tags, "")
@@ -71,6 +73,6 @@ def _normalize_key(cell: str, id_column: str) -> str:
 
 
 def _read_tag(header: SliceHeader, tag: str) -> str:
-    if tag == INSTITUTION:
-        return simplify_issuer(header.institution)
+    if tag in ID_SCOPES:
+        return simplify_issuer(header.issuer if tag == ISSUER else header.institution)
     return "" if is_placeholder_id(header.patient) else header.patient

@@ -4,8 +4,8 @@ A split must keep each patient's images together, so every slice needs a patient
 
 - A patient named in the manifest overrides the header.
 - If PatientID is empty or a placeholder such as ANONYMOUS, each study counts as one patient.
-- Otherwise PatientID identifies the patient. As in the DICOM standard, IssuerOfPatientID is a part
-  of it, unless the birth dates match. InstitutionName divides no patient, and only gives a warning.
+- Otherwise PatientID identifies the patient. If several issuers or institutions use it, a warning
+  tells the user how to state that they are different people.
 """
 
 from __future__ import annotations
@@ -38,14 +38,13 @@ _MANY = SkipReason(
     codes.PATIENT_IDENTITY,
     f"belong to a patient with {MANY_STUDIES} studies or more: is the PatientID shared?",
 )
-_SEVERAL_ISSUERS = SkipReason(
-    codes.PATIENT_IDENTITY,
-    f"have a PatientID that another issuer uses too: counted as different patients; {_NAME_THEM}",
+_SHARED = (
+    "have a PatientID that another {} uses too: counted as one patient; if they are different"
+    " people, import them with --patient-column {},PatientID"
 )
+_SEVERAL_ISSUERS = SkipReason(codes.PATIENT_IDENTITY, _SHARED.format("issuer", "IssuerOfPatientID"))
 _SEVERAL_INSTITUTIONS = SkipReason(
-    codes.PATIENT_IDENTITY,
-    "have a PatientID that another institution uses too: counted as one patient; if they are"
-    " different people, import them with --patient-column InstitutionName,PatientID",
+    codes.PATIENT_IDENTITY, _SHARED.format("institution", "InstitutionName")
 )
 SHARED_IDS = frozenset({_SEVERAL_ISSUERS, _SEVERAL_INSTITUTIONS})
 
@@ -76,19 +75,11 @@ def identify_patients(
 def identify_patient_alone(header: SliceHeader, name: str = "") -> str:
     """Return the patient key of a slice from its own header, or its `name` in the manifest.
 
-    A privacy ledger knows the patient by this key, so it does not include the issuer.
+    A privacy ledger knows the patient by this key.
     """
     if name or not is_placeholder_id(header.patient):
         return f"1{name or header.patient}"
     return f"2{header.study or header.series}"
-
-
-def remove_issuer_suffix(key: str) -> str:
-    """Remove the issuer suffix from a patient key.
-
-    `identify_patients` adds the suffix when two issuers use the same PatientID.
-    """
-    return key.partition("\0")[0]
 
 
 def is_placeholder_id(patient: str) -> bool:
@@ -125,7 +116,4 @@ def _assign_studies_to_patients(
     whole = dict.fromkeys(studies, f"1{patient}")
     if len(set(origins)) == 1:
         return whole, _MANY if len(studies) >= MANY_STUDIES else None
-    if not has_issuers:
-        return whole, _SEVERAL_INSTITUTIONS
-    divided = {s: f"1{patient}\0{issuer}" for s, issuer in zip(studies, origins, strict=True)}
-    return divided, _SEVERAL_ISSUERS
+    return whole, _SEVERAL_ISSUERS if has_issuers else _SEVERAL_INSTITUTIONS

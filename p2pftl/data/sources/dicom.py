@@ -28,7 +28,6 @@ from p2pftl.data.dicom.patient_ids import (
     identify_patient_alone,
     identify_patients,
     is_placeholder_id,
-    remove_issuer_suffix,
 )
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import (
@@ -341,7 +340,7 @@ def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
         fingerprints=(entry.fingerprint,),
         content=(entry.fingerprint, entry.header.extent),
         patient=patient,
-        names=(remove_issuer_suffix(patient),),
+        names=(patient,),
         row=entry.row or NO_ROW,
         class_name=class_name,
         given_ids=((entry.row or NO_ROW).patient,),

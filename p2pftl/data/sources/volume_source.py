@@ -18,7 +18,6 @@ from p2pftl.data.dicom.patient_ids import (
     identify_patient_alone,
     identify_patients,
     is_placeholder_id,
-    remove_issuer_suffix,
 )
 from p2pftl.data.findings import summarize_skip_reasons
 from p2pftl.data.sources.file_source import FileSource
@@ -129,7 +128,7 @@ def build_volume_listing(
         guesses = []
     for k, link in zip(unnamed, patients, strict=True):
         items[k].dicom_patient = link
-        items[k].names = (f"DICOM {remove_issuer_suffix(link)}", *items[k].names)
+        items[k].names = (f"DICOM {link}", *items[k].names)
         items[k].lacks_patient_id = is_placeholder_id(unnamed[k].patient)
         if not items[k].lacks_patient_id:
             items[k].key = unnamed[k].patient

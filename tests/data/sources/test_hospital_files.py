@@ -252,26 +252,25 @@ def test_resizing_non_square_dicom_preserves_physical_aspect_ratio(
 
 
 @pytest.mark.parametrize(
-    ("tags", "people"),
+    ("tags", "is_doubtful"),
     [
-        ({"InstitutionName": ("North", "South")}, 2),
-        ({"IssuerOfPatientID": ("N", "S")}, 4),
-        ({"InstitutionName": ("North", "NORTH")}, 2),
-        ({"InstitutionName": ("North", "")}, 2),
-        ({"InstitutionName": ("North", "South"), "IssuerOfPatientID": ("Trial", "Trial")}, 2),
-        ({"InstitutionName": ("North", "South"), "PatientBirthDate": ("19500301",) * 2}, 2),
+        ({"InstitutionName": ("North", "South")}, True),
+        ({"IssuerOfPatientID": ("N", "S")}, True),
+        ({"InstitutionName": ("North", "NORTH")}, False),
+        ({"InstitutionName": ("North", "")}, False),
+        ({"InstitutionName": ("North", "South"), "IssuerOfPatientID": ("Trial", "Trial")}, False),
+        ({"InstitutionName": ("North", "South"), "PatientBirthDate": ("19500301",) * 2}, False),
     ],
 )
-def test_patient_id_at_two_hospitals_is_one_patient_unless_the_issuers_differ(
-    tmp_path: Path, tags: dict[str, tuple[str, str]], people: int
+def test_patient_id_at_two_hospitals_is_one_patient_with_a_warning_if_in_doubt(
+    tmp_path: Path, tags: dict[str, tuple[str, str]], is_doubtful: bool
 ) -> None:
     for study in range(4):
         own = {keyword: values[study // 2] for keyword, values in tags.items()}
         data = make_slice(draw_slice(study), study, PatientID=f"7{study % 2}", **own)
         save(data, tmp_path / f"{study}.dcm")
     catalogue = list_folder(tmp_path)
-    assert count_patients(catalogue) == people
-    is_doubtful = people == 4 or tags == {"InstitutionName": ("North", "South")}
+    assert count_patients(catalogue) == 2
     assert ("E306" in str(catalogue.notes)) == is_doubtful
     if is_doubtful:
         table = write_table(tmp_path, "PatientID,label\n70,a\n71,b")
