@@ -114,6 +114,16 @@ def test_differently_formatted_patient_ids_are_grouped_into_the_right_patients(
     assert number_patients(catalogue.samples).tolist() == patients
 
 
+def test_patient_ids_in_another_letter_case_are_other_patients_with_a_warning(
+    tmp_path: Path,
+) -> None:
+    catalogue = list_images(tmp_path, "label,patient", ["0,aB", "1,Ab", "0,aB", "1,cd"])
+    assert len({sample.patient for sample in catalogue.samples}) == 3
+    (note,) = catalogue.notes
+    assert "E306" in note
+    assert "1 of 3" in note
+
+
 def test_patient_ids_that_start_anew_at_each_site_are_divided_only_on_request(
     tmp_path: Path,
 ) -> None:

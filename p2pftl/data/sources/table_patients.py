@@ -8,14 +8,18 @@ from itertools import combinations
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.cells import is_rounded_id
+from p2pftl.data.cells import is_rounded_id, normalize_id
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.grouping import collect_values
 from p2pftl.data.patients import normalize_patient_id
 from p2pftl.data.sources.listing import ListedItem
 
-_MERGED = "have several spellings, such as 7 and 007, or ab and AB, which count as one patient"
+_MERGED = "are one number in several formats, such as 7 and 007, and count as one patient"
+_OTHER_CASE = (
+    "also occur in another letter case, such as ab and AB, which counts as another patient; if"
+    " they are one person, scores are optimistic until the table gives them one id"
+)
 _SHARED = (
     "occur at several {}s, and count as one patient each; if they are different people, give"
     " them different ids"
@@ -31,7 +35,7 @@ def unify_patient_ids(
 ) -> None:
     """Decide which patient ids of a table mean the same person, and give them one key.
 
-    Spellings such as 7 and 007 are merged.
+    The formats of a number, such as 7 and 007, are one id. Any other text is used as written.
 
     `ListedItem.names` keeps the spelling of the table, because a live site's records hold hashes
     of these names.
@@ -46,11 +50,8 @@ def unify_patient_ids(
     """
     _check_ids_are_exact(items)
     ids = [item.row.patient or item.patient for item in items]
-    in_headers = Counter(map(normalize_patient_id, {*dicom_ids} & {*ids}))
-    keys = [
-        one if in_headers[normalize_patient_id(one)] > 1 else normalize_patient_id(one)
-        for one in ids
-    ]
+    in_headers = Counter(map(normalize_id, {*dicom_ids} & {*ids}))
+    keys = [one if in_headers[normalize_id(one)] > 1 else normalize_id(one) for one in ids]
     total = len({*keys})
 
     def warn_about_ids(problem: str, count: int) -> None:
@@ -64,12 +65,13 @@ def unify_patient_ids(
         # The same patients are often scanned on two scanners, so the ids are not separated.
         warn_about_ids(_SHARED.format("scanner"), _count_shared_ids(keys, scanners))
     warn_about_ids(_MERGED, _count_shared_ids(keys, ids))
+    warn_about_ids(_OTHER_CASE, _count_shared_ids(map(str.casefold, keys), keys))
     for item, key in zip(items, keys, strict=True):
         item.patient = key
 
 
 def check_one_id_per_person(items: Sequence[ListedItem]) -> None:
-    """Refuse the patient ids that `unify_patient_ids` would merge or refuse.
+    """Refuse the patient ids that `unify_patient_ids` would merge, doubt or refuse.
 
     Raises:
         DataError: E306
@@ -80,8 +82,8 @@ def check_one_id_per_person(items: Sequence[ListedItem]) -> None:
         first = firsts.setdefault(normalize_patient_id(item.patient), item)
         if first.patient != item.patient:
             problem = (
-                "a patient id has several spellings, such as 7 and 007, and differential privacy"
-                " must not guess whether they are one person"
+                "a patient id has several spellings, such as 7 and 007 or ab and AB, and"
+                " differential privacy must not guess whether they are one person"
             )
             fix = f"see {first.where}; give each person one distinct id in a column patient"
             raise DataError(codes.PATIENT_IDENTITY, problem, where=item.where, fix=fix)
