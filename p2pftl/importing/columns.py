@@ -29,6 +29,8 @@ _PERSONAL = re.compile(
 _DATE = re.compile(r"\d+([-./])\w+\1\d+")
 _MIN_ID = 10**5  # a larger whole number is taken for an id or a date
 _MAX_CATEGORIES = 50
+_MAX_CATEGORIES_WITHOUT_PATIENTS = 10  # a value of several rows may then be one person's name
+_WORD_BREAK = re.compile(r"[\s,._]+")
 
 
 def find_column(table: Table, standard: str) -> str | None:
@@ -82,7 +84,8 @@ def drop_unusable_columns(data: ImportedData, wanted: Collection[str] = ()) -> I
     rows = [{name: row[name] for name in row if name not in dropped} for row in data.rows]
     if dropped:
         problem = (
-            f"columns not copied, because they could identify a patient: {join_names(dropped)}"
+            f"columns not copied, because they could identify a patient: {join_names(dropped)};"
+            " to use one, name it in the scenario, and run `p2pftl import`"
         )
         data = data.add_note(codes.INVALID_MANIFEST, problem)
     return replace(data, rows=rows)
@@ -97,8 +100,16 @@ def _is_usable(data: ImportedData, column: str) -> bool:
     numbers = parse_numbers(cells)
     if 2 * len(numbers) > len(cells):
         return max(map(abs, numbers)) < _MIN_ID or not all(map(float.is_integer, numbers))
+    if 2 * sum(map(_is_like_name, cells)) > len(cells):
+        return False
     patients = {row.get("patient") or row.get("split_group") or id(row) for row in filled}
-    return len(cells) <= min(_MAX_CATEGORIES, max(2, len(patients) / 2))
+    limit = _MAX_CATEGORIES if "patient" in data.stated else _MAX_CATEGORIES_WITHOUT_PATIENTS
+    return len(cells) <= min(limit, max(2, len(patients) / 2))
+
+
+def _is_like_name(cell: str) -> bool:
+    """Return whether a cell is written like Jane Doe, DOE, J. or DICOM's Doe^Jane."""
+    return "^" in cell or sum(word[:1].isupper() for word in _WORD_BREAK.split(cell)) > 1
 
 
 def _holds_splits(cells: Sequence[str]) -> bool:

@@ -199,6 +199,29 @@ def test_table_copies_usable_columns_but_no_names_birth_dates_or_ids(tmp_path):
     assert filled == ["file", "label", "patient", "age", "sex"]
 
 
+@pytest.mark.parametrize(
+    ("cells", "is_copied"),
+    [
+        (["Jane Doe", "Émile van Dyck", "Li Wei"], False),
+        (["DOE, J.", "ROE, R."], False),
+        (["doe^jane", "roe^richard"], False),
+        ([f"{letter}ansen" for letter in "bcdfghjklmnp"], False),
+        (["never smoked", "Former smoker", "current"], True),
+        (["Siemens", "GE", "Canon"], True),
+    ],
+)
+def test_repeated_text_under_an_unknown_title_is_not_copied_if_it_may_be_names(
+    tmp_path, cells, is_copied
+):
+    lines = ["file;label;wer"]
+    for k in range(36):
+        write_file(tmp_path / f"data/{k}.png", make_noise(k))
+        lines.append(f"{k}.png;{k % 2};{cells[k // 3 % len(cells)]}")
+    write_file(tmp_path / "data/labels.csv", "\n".join(lines))
+    table = write_starter_scenario(str(tmp_path / "s"), tmp_path / "data").table
+    assert ("wer" in read_rows(table)[0]) == is_copied
+
+
 def test_ids_that_restart_in_each_class_are_noted_until_the_user_divides_them(tmp_path):
     for k in range(24):
         write_file(tmp_path / f"{'ab'[k % 2]}/{1 + k // 2}_0.png", make_noise(k))
