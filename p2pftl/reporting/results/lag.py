@@ -114,17 +114,23 @@ class LagTracker:
             self._merged_at[twin] = done.t
 
     def _is_interrupted(self, twin: str) -> bool:
-        """Return whether an incident has hit the twin or the cloud since the twin's last merge."""
+        """Return whether incidents have cut off the twin since its last merge.
+
+        They may have hit the twin itself, the cloud, or all of the twin's neighbours.
+        """
         clocks = (
             (self._facts.incidents, self._merged_at.get(twin, 0.0), math.inf),
             (self._facts.round_incidents, self._merged_round[twin] + 2, self._rounds),
         )
-        return any(
-            one["kind"] in INTERRUPTIONS and is_in_effect(one, start, stop)
+        hit = {
+            name
             for incidents, start, stop in clocks
             for one in incidents
-            if {twin, CLOUD} & {*one["twins"]}
-        )
+            if one["kind"] in INTERRUPTIONS and is_in_effect(one, start, stop)
+            for name in one["twins"]
+        }
+        neighbours = {*self._facts.twins[twin].neighbours} if twin in self._facts.twins else set()
+        return bool({twin, CLOUD} & hit or (neighbours and neighbours <= hit))
 
     def _count_cloud_models(self, merge: events.CloudMerged) -> None:
         groups = merge.groups if len(merge.groups) > 1 else [[*self._facts.twins]]

@@ -23,7 +23,10 @@ def _describe_plan(toy: Toy) -> events.RunPlanned:
     if settings.exchange:
         names["exchange"] = get_policy_name(settings.exchange)
     facts = {
-        "twins": {name: {} for name in settings.everyone},
+        "twins": {
+            name: {"neighbours": toy.simulated_network.topology.neighbours(name)}
+            for name in settings.everyone
+        },
         "incidents": toy.simulated_network.timeline(),
         "policies": names,
         "robustness": {"tolerates": ["one attacker"] if settings.aggregator.is_robust else []},
