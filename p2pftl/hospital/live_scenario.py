@@ -209,9 +209,8 @@ def make_live_participant_factory(
     settings = replace(factory.settings, encrypt=True, knowledge=knowledge)
     # Deadlines that the plan derived from virtual times say nothing about wall-clock time.
     cloud = plan.scenario.cloud.build_settings() if plan.scenario.cloud else None
-    settings = replace(
-        settings, pace=plan.scenario.pace, cloud=cloud, cloud_round_time=0.0, skips_rounds=True
-    )
+    settings = replace(settings, pace=plan.scenario.pace, cloud=cloud, skips_rounds=True)
+    settings = replace(settings, cloud_round_time=0.0, peer_round_time=0.0)
     return replace(
         factory,
         scenario=replace(factory.scenario, feature_cache=feature_cache, transfer=transfer),

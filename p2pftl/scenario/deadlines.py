@@ -61,7 +61,9 @@ class DeadlinePlanner:
         if scenario.uses_gossip:
             deadline = _add_margin(self._bound_partner_wait(), DEFAULT_DEADLINE)
             settings = replace(settings, pace=settings.pace.with_default_deadline(deadline))
-            settings = replace(settings, queueing_time=self._queueing_time)
+            settings = replace(
+                settings, peer_round_time=self._longest_round, queueing_time=self._queueing_time
+            )
         if scenario.cloud and settings.cloud:
             needed = _add_margin(self._bound_cloud_wait(), settings.cloud.deadline)
             cloud = replace(

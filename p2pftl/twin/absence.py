@@ -25,7 +25,8 @@ table `ROLES` below has all causes, and only `AbsenceRule` applies them, by thes
 2. **Nobody waits again for a twin that is known to be absent.** A twin is known to be absent if a
    message to it is reported lost. Peers learn this from their updates. The cloud *calls* a twin
    that it has missed, with an empty message in each round. Over a one-way link there is no such
-   report, so silence has to serve instead. Any message from the twin ends its absence.
+   report, so silence has to serve instead. So does a silence that outlasts the slowest round,
+   such as that of a twin that has finished. Any message from the twin ends its absence.
 3. **A slow twin is not absent.** Messages reach it, so it is awaited in every round. If it misses
    the deadline, the change that it made is added to the current model. The cloud does that if it
    can read the upload and has others to average it with. Otherwise the twin takes the current model
@@ -44,6 +45,10 @@ training. The cloud averages only A, B and C, and sends the result to all four.
 
 A twin whose only partner is the cloud waits for it twice, so a short outage uses up few rounds.
 Then it trains alone at the usual pace, and tries to upload in every round.
+
+A twin that reaches none of its neighbours has nobody to wait for, but must not get ahead. On its
+return, the others would skip to its round and take a model that was trained alone. It therefore
+waits for one deadline, as they may have done, and then trains at half the usual pace.
 
 With secure aggregation, the current model is the last completed sum. A twin's own training since
 then can reach the others only as its share of the next sum.
@@ -69,7 +74,7 @@ sleeping twin cannot notice a lost call or a failed cloud, so with faults it lis
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum, auto
 from typing import Protocol
@@ -133,6 +138,9 @@ SCRIPTED_ABSENCES = (Cause.ABSENT, Cause.RETURNING)
 
 SILENT_DEADLINES = 2
 """Deadlines after which a silent sender is absent. During one, it may be waiting for another."""
+
+LONE_SLOWDOWN = 2
+"""Factor by which a twin that is cut off prolongs its rounds. Faults slow the others down too."""
 
 ASYNCHRONOUS_TRIES = 2
 """Rounds in which a twin that never waits asks for its peers' models. The first may be too soon."""
@@ -245,6 +253,31 @@ class AbsenceRule:
         if attendance.is_behind and current.has_trained:
             self.apply(Cause.BEHIND)
 
+    def expect_partners(self, senders: Sequence[str]) -> None:
+        """Decide which of the round's senders to wait for, once the twin has all its receipts."""
+        current = self._twin.get_round()
+        attendance = self._twin.attendance
+        reachable = senders
+        if not current.directed:
+            # A partner whose message is in time here closes its round at most one deadline later.
+            latest = current.closes + (current.closes - current.sent_at)
+            arrivals = current.arrival_times
+            reachable = [name for name in senders if arrivals.get(name, math.inf) <= latest]
+        patience = self._count_tolerated_silences()
+        current.expected_senders = frozenset(
+            name for name in reachable if attendance.silences.get(name, 0) < patience
+        )
+        current.lone_until = self._choose_end_of_lone_round()
+        attendance.record_absences(senders, current.expected_senders)
+
+    def record_message(self, sender: str) -> None:
+        """Record a sign of life, even one that is too late to be merged."""
+        twin = self._twin
+        twin.attendance.silences.pop(sender, None)
+        twin.attendance.absences.pop(sender, None)
+        if twin.current_round:
+            twin.current_round.lone_until = -math.inf
+
     def join_late(self, round: int) -> None:
         """Continue in `round`, which the partners have reached or closed without the twin."""
         twin = self._twin
@@ -298,6 +331,34 @@ class AbsenceRule:
         twin.attendance.late_training = None
         if twin.settings.aggregator.requires_every_update or not twin.settings.pace.lockstep:
             self._fall_behind(ASYNCHRONOUS_TRIES)
+
+    def _count_tolerated_silences(self) -> float:
+        """Return after how many deadlines without a message a reachable sender is absent."""
+        settings = self._twin.settings
+        if self._twin.get_round().directed:
+            return SILENT_DEADLINES
+        if not (settings.peer_round_time and settings.pace.catch_up):
+            return math.inf
+        busy = settings.peer_round_time + (settings.cloud.wait if settings.cloud else 0.0)
+        return SILENT_DEADLINES + busy / settings.pace.closing_time(0.0, all_received=False)
+
+    def _choose_end_of_lone_round(self) -> float:
+        """Return until when a twin that is cut off waits for any message, or -inf if it is not."""
+        twin = self._twin
+        settings = twin.settings
+        current = twin.get_round()
+        if settings.cloud or not (settings.pace.lockstep and settings.peer_round_time):
+            return -math.inf
+        topology = twin.topology
+        find_neighbours = (
+            topology.in_neighbours if topology.static else topology.possible_neighbours
+        )
+        rounds = twin.attendance.count_lone_rounds(find_neighbours(twin.name))
+        if current.expected_senders or not rounds:
+            return -math.inf
+        if rounds == 1 and not twin.attendance.silences:  # it has waited for no deadline yet
+            return current.closes
+        return min(current.closes, current.started_at + LONE_SLOWDOWN * settings.peer_round_time)
 
     def _fall_behind(self, rounds: int) -> None:
         """Record missed rounds. The current model comes one hop nearer with each try."""
@@ -359,6 +420,7 @@ class RoundState:
         expected_senders: peers whose messages the twin waits for
         arrival_times: when this twin's message reached each receiver, according to the receipts
         closes: deadline for messages of peers
+        lone_until: until when a twin that reaches no neighbour waits for a message, or -inf
         cloud_deadline: deadline for the cloud's reply, or -inf if no reply is expected
         upload_number: message number of the upload, see `make_message_number`
         cloud_reply: the cloud's reply, None until it has arrived
@@ -383,6 +445,7 @@ class RoundState:
     expected_senders: frozenset[str] = frozenset()
     arrival_times: dict[str, float] = field(default_factory=dict)
     closes: float = 0.0
+    lone_until: float = -math.inf
     cloud_deadline: float = -math.inf
     upload_number: int = -1
     cloud_reply: ReceivedUpdate | None = None
@@ -424,6 +487,7 @@ class AbsenceHost(Protocol):
     topology: Topology
     attendance: Attendance
     completed: int
+    current_round: RoundState | None
     shared_model: SharedModel
     shared_ranges: Ranges
 
@@ -497,6 +561,7 @@ class Attendance:
             `is_behind`, this outlasts its tries.
         was_offline: whether the twin has been offline since it last skipped to its peers' round
         silences: the number of deadlines that each sender has missed since its last message
+        absences: the number of rounds in which each sender was not awaited, since its last message
         cloud_reply: the message number of the last model that the twin took from the cloud
         cloud_misses: how often the twin has uploaded in vain since then
         late_training: the twin's last training, for as long as it may have to be sent again
@@ -510,6 +575,7 @@ class Attendance:
     is_outdated: bool = False
     was_offline: bool = False
     silences: dict[str, int] = field(default_factory=dict)
+    absences: dict[str, int] = field(default_factory=dict)
     cloud_reply: int = NO_REPLY
     cloud_misses: int = 0
     late_training: LateTraining | None = None
@@ -537,9 +603,15 @@ class Attendance:
         for name in sorted(senders):
             self.silences[name] = self.silences.get(name, 0) + 1
 
-    def record_message(self, sender: str) -> None:
-        """Record a sign of life, even one that is too late to be merged."""
-        self.silences.pop(sender, None)
+    def record_absences(self, senders: Iterable[str], awaited: Set[str]) -> None:
+        """Count a round for each of its senders that is not awaited."""
+        for name in senders:
+            if name not in awaited:
+                self.absences[name] = self.absences.get(name, 0) + 1
+
+    def count_lone_rounds(self, neighbours: Iterable[str]) -> int:
+        """Return the least number of rounds for which any of the neighbours has been absent."""
+        return min((self.absences.get(name, 0) for name in neighbours), default=0)
 
     def awaits(self, sender: str) -> bool:
         """Return whether to wait for a sender of which only silence proves the absence."""

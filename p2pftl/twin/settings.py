@@ -68,6 +68,8 @@ class ProtocolSettings:
         sampling: the server's choice of twins for each round, or None if all take part
         cloud_round_time: the longest predicted time between two replies of the cloud, in seconds.
             0 in a live run, where the node pauses a twin that has no partner.
+        peer_round_time: the longest predicted time of a round of gossip without faults, in seconds.
+            0 in a live run, where the node knows which partners are running.
         queueing_time: the longest predicted time that the messages of a round need for the
             simulated uplinks, seconds. A reply is not overdue before this time has passed.
         skips_rounds: whether a twin skips ahead when an update of a later round arrives. Without
@@ -116,6 +118,7 @@ class ProtocolSettings:
     cycle: int = 0
     sampling: ClientSampling | None = None
     cloud_round_time: float = 0.0
+    peer_round_time: float = 0.0
     queueing_time: float = 0.0
     skips_rounds: bool = True
     absent_rounds: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)

@@ -402,14 +402,7 @@ class Twin:
         receivers, senders, _ = self.find_partners(current.number)
         if self._shares_through_exchange():
             self.exchange.finish_sharing(receivers)
-        # A partner whose message is in time here closes its round at most one deadline later.
-        latest = current.closes + (current.closes - current.sent_at)
-        if current.directed:
-            current.expected_senders = frozenset(filter(self.attendance.awaits, senders))
-        else:
-            current.expected_senders = frozenset(
-                name for name in senders if current.arrival_times.get(name, math.inf) <= latest
-            )
+        self.absence.expect_partners(senders)
         is_due = cloud is not None and (current.number + 1) % cloud.every == 0
         if cloud and is_due and self.settings.has_exchange(current.number):
             self._upload_to_cloud(t, cloud.wait)
@@ -452,7 +445,7 @@ class Twin:
         current = self.get_round()
         current.sent = True
         self.absence.report_role(t)
-        for deadline in (current.closes, current.cloud_deadline):
+        for deadline in (current.closes, current.cloud_deadline, current.lone_until):
             if deadline > t:
                 self.emit(io.SetTimer(deadline, io.Deadline(current.number)))
         self._merge_if_ready(t)
@@ -532,8 +525,12 @@ class Twin:
             self.mailbox, received, t, self._check_update, self.completed
         )
         self.emit(event)
-        if update is None or self.exchange.receive(t, update):
-            return
+        if update is not None and not self.exchange.receive(t, update):
+            self._store_message(t, update)
+        # Even a message that is too late ends the wait of a twin that was cut off.
+        self._merge_if_ready(t, message_arrived=True)
+
+    def _store_message(self, t: float, update: ReceivedUpdate) -> None:
         if update.header.is_call:
             self._follow_call(t, update)
         elif update.header.kind == "answer":
@@ -545,7 +542,6 @@ class Twin:
             # Otherwise only a sender's newest update matters, and older ones need not be kept.
             self.mailbox.store_update(update, keep_older=keep_older)
             self._move_closing_deadline(t)
-        self._merge_if_ready(t, message_arrived=True)
 
     def _move_closing_deadline(self, t: float) -> None:
         """In a closing round, keep waiting for as long as a slower partner makes progress."""
@@ -564,7 +560,7 @@ class Twin:
                 codes.FORBIDDEN_MESSAGE_KIND,
                 "a message arrived, but twins do not exchange messages in this run",
             )
-        self.attendance.record_message(update.header.sender)
+        self.absence.record_message(update.header.sender)
         self.exchange.check(update)
         if update.header.kind in ROUND_KINDS:
             check_arrived_in_time(
@@ -588,9 +584,8 @@ class Twin:
         heard = find_peers_not_to_wait_for(self.mailbox.waiting, current.number)
         gossip_done = passed >= current.closes or current.expected_senders <= heard
         cloud_done = passed >= current.cloud_deadline or current.cloud_reply is not None
-        if gossip_done and cloud_done:
-            if current.directed:
-                self.attendance.record_silence(current.expected_senders - heard)
+        if gossip_done and cloud_done and passed >= current.lone_until:
+            self.attendance.record_silence(current.expected_senders - heard)
             self.attack_hooks.start_merge()
             self._merge(t)
 

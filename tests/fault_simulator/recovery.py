@@ -24,7 +24,7 @@ from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.robust import CoordinateMedian, NearestNeighbourMixing
 from p2pftl.topology.incidents import Incident, Leave, Outage
 from p2pftl.twin.settings import CloudSettings
-from tests.fault_simulator.scenario import FaultScenario
+from tests.fault_simulator.scenario import TRAINING_SECONDS, FaultScenario, predict_round_time
 from tests.fault_simulator.secure_sums import BatchSums
 from tests.fault_simulator.violation import InvariantViolation
 from tests.support.reporting.toy_state import build_run_state
@@ -35,7 +35,6 @@ MEMORY_FOLDER = Path("/dev/shm")  # files there need no disk
 MAX_LAG = 2.0  # rounds of training that a current model may lack
 CHECKED_ROUNDS = 3
 LONG_WAIT = 1000.0  # seconds; a deadline that never passes without a fault
-TRAINING_SECONDS = 0.5  # of a toy twin with speed 1
 
 
 def check_recovery(scenario: FaultScenario) -> None:
@@ -105,6 +104,8 @@ def build_calm_run(toy: Toy, extra_rounds: int = 0) -> Toy:
         simulated_network=replace(network, default_link=link, incidents=incidents),
         speeds={name: speed / fastest for name, speed in toy.speeds.items()},
     )
+    if toy.settings.peer_round_time:
+        toy = predict_round_time(toy)
     faults = max((one.time_span()[1] for one in incidents), default=0.0)
     rounds = math.ceil(faults / TRAINING_SECONDS) + _count_settling_rounds(toy) + CHECKED_ROUNDS
     toy = replace(toy, settings=replace(toy.settings, rounds=rounds + extra_rounds))

@@ -51,6 +51,8 @@ from tests.fault_simulator.secure_sums import BatchSums
 from tests.fault_simulator.task import GoalTask, UnequalTask
 from tests.support.toys import Toy, build_one_way_topology
 
+TRAINING_SECONDS = 0.5
+"""The time for which a toy twin of speed 1 trains in each round."""
 FIRST_SECURE_SEED = 1_000_000
 """From this seed on, every scenario has a secure sum."""
 FIRST_WAITING_SEED = 2_000_000
@@ -119,6 +121,7 @@ class FaultScenario:
             "codec": settings.codec,
             "mixing": settings.mixing,
             "pace": settings.pace,
+            "predicted round": settings.peer_round_time or None,
             "partners": settings.partners,
             "cloud": settings.cloud and f"{self.toy.coordinator}, {settings.cloud}",
             "evaluate": settings.evaluate,
@@ -182,6 +185,8 @@ def draw_scenario(seed: int) -> FaultScenario:
         toy = _draw_waiting(make_generator(seed, "waiting"), toy)
         unrevivable = ()
         stops = False
+    if make_generator(seed, "planned").random() < 0.8:  # the others are like live runs
+        toy = predict_round_time(toy)
     return FaultScenario(
         seed,
         toy,
@@ -191,6 +196,19 @@ def draw_scenario(seed: int) -> FaultScenario:
         frozenset(unrevivable),
         StopSection("loss", 1, 0.5) if stops else None,
     )
+
+
+def predict_round_time(toy: Toy) -> Toy:
+    """Tell the twins how long a round takes without faults, roughly as a plan would."""
+    network = toy.simulated_network
+    training = max(
+        TRAINING_SECONDS * network.bound_compute_slowdown(name) / toy.speeds.get(name, 1.0)
+        for name in toy.settings.everyone
+    )
+    hops = 3 * len(toy.settings.everyone) if toy.settings.exchange else 1
+    delay = hops * (network.default_link.latency + network.default_link.jitter)
+    seconds = training + delay * network.bound_link_slowdown(to_cloud=False)
+    return replace(toy, settings=replace(toy.settings, peer_round_time=seconds))
 
 
 def _draw_custom_exchange(generator: np.random.Generator, toy: Toy) -> Toy:

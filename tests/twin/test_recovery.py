@@ -5,14 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from p2pftl.core import events
 from p2pftl.policies.aggregators import PushSum, WeightedMean
+from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Synchronous
-from p2pftl.topology.incidents import Outage
-from p2pftl.topology.topologies import Complete, Ring
+from p2pftl.policies.partners import RandomNeighbours
+from p2pftl.topology.graph import StaticGraph, Topology, build_graph
+from p2pftl.topology.incidents import Leave, Outage
+from p2pftl.topology.links import Link
+from p2pftl.topology.topologies import Complete, Line, Ring
 from tests.support.history import check_history
+from tests.support.reporting.toy_state import build_run_state
 from tests.support.toys import simulate, toy
 from tests.support.tracer import Clock, read_clocks
 
@@ -48,3 +54,78 @@ def test_twins_that_return_together_get_the_model_of_the_others(
     # Push-sum also merges an update that is one round late.
     tolerance = 1.0 if aggregator.requires_every_update else 1e-3
     assert read_clocks(outcome) == pytest.approx(dict.fromkeys(run.names, 12), abs=tolerance)
+
+
+def build_triangle_with_leaves() -> Topology:
+    """Return a triangle in which ct-01 is also the only neighbour of ct-04 and ct-05."""
+    names = tuple(f"ct-0{k}" for k in range(1, 6))
+    graph = build_graph(names, [(0, 1), (1, 2), (2, 0), (0, 3), (0, 4)])
+    return Topology("edges", names, StaticGraph(graph), names)
+
+
+@pytest.mark.parametrize("deadline", [2.0, 60.0])
+@pytest.mark.parametrize("timeout", [0.0, 30.0])
+@pytest.mark.parametrize(
+    ("policies", "round_time"),
+    [
+        ({}, 1.0),
+        ({"aggregator": PushSum()}, 1.0),
+        ({"partners": RandomNeighbours()}, 1.0),
+        ({"exchange": SpanningTree()}, 4.0),
+    ],
+    ids=["weighted_mean", "push_sum", "random_partners", "tree"],
+)
+def test_twins_that_are_cut_off_do_not_make_the_others_skip_rounds(
+    policies: dict[str, Any], round_time: float, timeout: float, deadline: float, tmp_path: Path
+) -> None:
+    run = toy(
+        build_triangle_with_leaves(),
+        rounds=80,
+        link=Link(latency=0.9, timeout=timeout),
+        incidents=[Outage("ct-01", 2.5, 30.0)],
+        pace=Synchronous(deadline),
+        seconds_per_sample=0.01,
+        peer_round_time=round_time,
+        task=Clock,
+        max_samples=dict.fromkeys(build_triangle_with_leaves().names, Clock.samples),
+        **policies,
+    )
+    outcome = simulate(run, tmp_path)
+    check_history(outcome, run)
+    done = outcome.of(events.RoundDone)
+    assert sum(one.twin == "ct-02" for one in done) >= 77
+    assert {one.twin for one in done if one.round >= 77 and one.heard} == {*run.names}
+
+
+def test_twin_whose_only_neighbour_has_left_waits_for_one_deadline(tmp_path: Path) -> None:
+    leave = Leave("ct-02", 2.5)
+    topology = Line(twins=2).build(1)
+    link = Link(timeout=0.0)
+    run = toy(topology, rounds=12, link=link, incidents=[leave], peer_round_time=1.5, **SLOW)
+    ends = [one.t for one in simulate(run, tmp_path).of(events.RoundDone) if one.twin == "ct-01"]
+    assert np.diff(ends[1:]) == pytest.approx([1, 61, *8 * [3]])
+
+
+def test_twin_that_returns_after_the_others_have_finished_stops_waiting(tmp_path: Path) -> None:
+    outage = Outage("ct-02", 2.5, 100.0)
+    link = Link(timeout=0.0)
+    run = toy(rounds=12, link=link, incidents=[outage], peer_round_time=1.5, **SLOW)
+    outcome = simulate(run, tmp_path)
+    ends = [one.t for one in outcome.of(events.RoundDone) if one.twin == "ct-02"]
+    assert ends[-1] == pytest.approx(100 + 3 * 60, abs=30)
+    assert build_run_state(run, outcome).find_twins_behind() == {"ct-02"}
+
+
+def test_twins_that_finish_while_their_only_neighbour_is_away_are_reported(tmp_path: Path) -> None:
+    outage = Outage("ct-01", 2.5, 9.0)
+    link = Link(timeout=0.0)
+    run = toy(
+        build_triangle_with_leaves(),
+        rounds=12,
+        link=link,
+        incidents=[outage],
+        pace=Synchronous(2.0),
+        speeds={"ct-04": 10.0, "ct-05": 10.0},
+        **SLOW,
+    )
+    assert build_run_state(run, simulate(run, tmp_path)).find_twins_behind() == {"ct-04", "ct-05"}

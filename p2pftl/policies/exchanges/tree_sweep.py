@@ -134,6 +134,7 @@ class TreeExchangeState:
     ends: dict[str, TreeStatus]
     result: tuple[int, Wave, PartialMean]
     served: set[tuple[str, int]]
+    offered: Vector | None = None
 
 
 class TreeExchange(Exchange[TreeExchangeState]):
@@ -174,7 +175,9 @@ class TreeExchange(Exchange[TreeExchangeState]):
         return self.sweep is not None
 
     def save_state(self) -> TreeExchangeState:
-        return TreeExchangeState(self.sweep, self.notes, self.ends, self.result, self.served)
+        return TreeExchangeState(
+            self.sweep, self.notes, self.ends, self.result, self.served, self._offered
+        )
 
     def load_state(self, saved: TreeExchangeState) -> None:
         self.sweep = saved.sweep
@@ -182,6 +185,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         self.ends = saved.ends
         self.result = saved.result
         self.served = saved.served
+        self._offered = saved.offered
 
     # ------------------------------------------------------------------ inputs
 
