@@ -21,11 +21,7 @@ from p2pftl.importing.layouts.boxes import import_boxes
 from p2pftl.importing.layouts.class_folders import ClassFolders, guess_class_folders
 from p2pftl.importing.layouts.image_folder import ImageFolder
 from p2pftl.importing.layouts.label_tables import MatchedTable, TableReader
-from p2pftl.importing.layouts.labels import (
-    import_label_tables,
-    import_other_labels,
-    list_label_tables,
-)
+from p2pftl.importing.layouts.labels import import_labels, list_label_tables
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.picture_masks import add_picture_structures, pair_pictures
 
@@ -67,22 +63,15 @@ def _find_other_labels(reader: TableReader, paired: ImportedData) -> ImportedDat
 
 def _import_boxes_or_classes(reader: TableReader) -> ImportedData:
     options = reader.options
-    folder = reader.folder
     tables = list_label_tables(reader)
-    data = None
-    if options.allows("detection") and not options.table:
-        data = import_boxes(folder, options.labels)
-    if data and not options.task:
-        for one in tables:
-            _check_has_no_classes([*reader.read_rows(one)], folder.root)
-    if not data:
-        by_folder = _find_class_folders(reader)
-        if tables:
-            _check_has_no_boxes(tables, options)
-            data = import_label_tables(reader, "images", tables, by_folder)
-        else:
-            data = import_other_labels(reader, "images", by_folder)
-    return data
+    finds_boxes = options.allows("detection") and not options.table
+    if finds_boxes and (boxes := import_boxes(reader.folder, options.labels)):
+        if not options.task:
+            for one in tables:
+                _check_has_no_classes([*reader.read_rows(one)], reader.folder.root)
+        return boxes
+    _check_has_no_boxes(tables, options)
+    return import_labels(reader, "images", tables, _find_class_folders(reader))
 
 
 def _find_class_folders(reader: TableReader) -> ClassFolders | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -17,16 +17,12 @@ from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patients
 from p2pftl.data.dicom.voc_files import read_voc_slice_annotations
 from p2pftl.data.findings import DataWarning
-from p2pftl.data.grouping import sample_evenly
+from p2pftl.data.grouping import group_by, sample_evenly
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.layouts.class_folders import MAX_CLASSES, ClassFolders, guess_class_folders
 from p2pftl.importing.layouts.label_tables import TableReader
-from p2pftl.importing.layouts.labels import (
-    import_label_tables,
-    import_other_labels,
-    list_label_tables,
-)
+from p2pftl.importing.layouts.labels import import_labels, list_label_tables
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.volume_masks import (
     import_dicom_masks,
@@ -76,10 +72,7 @@ def import_scans(reader: TableReader, scans: Sequence[Path]) -> ImportedData:
         return replace(data, is_dicom=is_dicom)
     notes = [_FEW_MASKS] if data else []
     use = "dicom" if is_dicom else "labelled_volumes"
-    if labelled:
-        data = import_label_tables(reader, use, labelled, by_folder)
-    else:
-        data = import_other_labels(reader, use, by_folder)
+    data = import_labels(reader, use, labelled, by_folder)
     return replace(data, is_dicom=is_dicom, notes=[*data.notes, *notes])
 
 
@@ -94,12 +87,11 @@ def _find_class_folders(reader: TableReader, headers: Sequence[ListedSlice]) -> 
     if len(sizes) < 2 or found.question:
         return None
     if headers:  # a folder with only one patient is a patient folder, not a class
-        by_class = defaultdict(list)
-        for entry in headers:
-            if entry.file.path in labels:
-                by_class[labels[entry.file.path].label].append(entry.header)
+        labelled = (entry for entry in headers if entry.file.path in labels)
+        by_class = group_by(labelled, lambda entry: labels[entry.file.path].label)
         patients = {
-            name: identify_patients(own, [""] * len(own))[0] for name, own in by_class.items()
+            name: identify_patients([one.header for one in own], [""] * len(own))[0]
+            for name, own in by_class.items()
         }
         sizes = Counter({name: len({*patients.get(name, ())}) for name in sizes})
         are_patients = len(sizes) > MAX_CLASSES

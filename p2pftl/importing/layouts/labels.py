@@ -34,14 +34,19 @@ def list_label_tables(reader: TableReader) -> list[MatchedTable]:
     return [one for one in tables if "label" in one.sources and any(list_cells(one.table, "label"))]
 
 
-def import_label_tables(
+def import_labels(
     reader: TableReader, use: str, tables: Sequence[MatchedTable], by_folder: ClassFolders | None
 ) -> ImportedData:
     """Import the result of `list_label_tables`, and compare it with any class folders.
 
+    Without such tables, the folders or a column of unknown meaning give the labels.
+
     Raises:
-        DataError: E335 if the tables and the folders disagree, or the labels are hardly classes
+        DataError: E335 if the tables and the folders disagree, or the labels are hardly classes;
+            E333 if the options name labels that are not found
     """
+    if not tables:
+        return _import_other_labels(reader, use, by_folder)
     options = reader.options
     data = reader.import_tables(use, tables)
     if options.has_targets:
@@ -79,7 +84,7 @@ def import_label_tables(
     return data
 
 
-def import_other_labels(
+def _import_other_labels(
     reader: TableReader, use: str, by_folder: ClassFolders | None
 ) -> ImportedData:
     """Label the images by their folders, or else by a table's column of unknown meaning.
@@ -106,7 +111,7 @@ def import_other_labels(
         others = sorted({name for one in tables for name in one.other_columns})
         return _import_class_folders(use, by_folder, reader.folder.root, others)
     if tables:
-        return import_label_tables(reader, use, [*map(_use_remaining_column, tables)], None)
+        return import_labels(reader, use, [*map(_use_remaining_column, tables)], None)
     if by_folder:
         fix = (
             "state the paths by --files, as in '{label}/{id}.png', '{site}/{label}/{id}.png' or"
