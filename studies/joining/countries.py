@@ -19,11 +19,12 @@ from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from studies import public_images
+from studies.breast import read_breast_cases
 from studies.grid import LEARNING_RATES, SHRINKAGES, Grid, summarize_search
 from studies.measure import compare_estimates, list_interval, run_variant
 from studies.scanner_twins.measurement import FIRST_SPLITS, CrossValidation, estimate_repetitions
 from studies.study import Results, Variants
-from studies.tables import Row, read_manifest, write_table
+from studies.tables import write_table
 
 FOLDS = 3
 DRAWS = 2
@@ -47,7 +48,8 @@ Scores = dict[tuple[str, int], float]
 
 def measure(file: Path, out: Path, repeats: int) -> Results:
     """Return the results of members, of unseen sites, and of small sites by their size."""
-    write_table_without_duplicates(out / "data" / "breast_us", out / "countries.csv")
+    cases = read_breast_cases(out / "data" / "breast_us")
+    write_table(out / "countries.csv", ("file", "label", "patient", "site"), cases)
     projection = out / "countries.safetensors"
     if not projection.exists():  # once, instead of in every private run
         plan = compile_plan(pin_pretrained_model(load_scenario(file)))
@@ -61,14 +63,6 @@ def measure(file: Path, out: Path, repeats: int) -> Results:
     for size in SITES_BY_SIZE:
         results[f"{size} patients"] = _compare_small_sites(methods, size, min(DRAWS, repeats), out)
     return results
-
-
-def write_table_without_duplicates(data: Path, table: Path) -> None:
-    """Write the manifest of `data` with only the first of the files that have equal content."""
-    by_content: dict[bytes, Row] = {}
-    for row in read_manifest(data):
-        by_content.setdefault((data / row["file"]).read_bytes(), row)
-    write_table(table, ("file", "label", "patient", "site"), by_content.values())
 
 
 def tune_methods(file: Path, out: Path, folds: int) -> tuple[Methods, dict[str, dict[str, Any]]]:

@@ -4,11 +4,11 @@ rounds: 1
 topology: {use: complete, names: [cairo, poland, spain]}
 data:
   use: images
-  manifest: ../data/breast_us/manifest.csv
+  path: ../data/breast_us
+  manifest: ../countries.csv   # the study writes it, with one patient for near copies
   size: 112
   split: site
   validation: 0.1
-  broken: skip   # one image occurs twice
 model: {use: timm/resnet18.a1_in1k, size: 112, embedding: stages}
 method: gossip_lda
 
@@ -29,10 +29,9 @@ variants:
     cloud: {use: clustered, gamma: 0}   # the default test for noise would prevent every split
   pooled: {method: pooled, knowledge: {use: lda}}
   gossip: {}
-  # A private run refuses the duplicate, so the study writes a table without it. Such a run also
-  # divides the patients differently, and therefore has a local baseline of its own.
+  # A private run divides the patients differently, and therefore has a local baseline of its own.
   private:
-    data: &alone {path: ../data/breast_us, manifest: ../countries.csv, per_patient: true}
+    data: &alone {per_patient: true}
     privacy: {epsilon: 3, public: ../countries.safetensors}
     secure_aggregation: {k: 3}
   private-local: {data: *alone, method: local, knowledge: {use: lda}}

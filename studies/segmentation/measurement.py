@@ -19,11 +19,13 @@ from safetensors.torch import save_file
 import p2pftl
 from p2pftl.core.intervals import Estimate, average_estimates, estimate_mean
 from p2pftl.data.cohort import number_patients
+from p2pftl.data.tables import read_table
 from p2pftl.experiments.comparison.analysis.statistics import SeedEstimate
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
+from studies.breast import read_breast_cases
 from studies.grid import Grid, summarize_search
 from studies.measure import compare_estimates
 from studies.segmentation import HOSPITALS, ORGANS, SEEDS
@@ -59,12 +61,22 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
 
 
 def write_starters(scenarios: Path, data: Path) -> dict[str, Document]:
-    masks = ImportOptions(task="segmentation", labels=data / "breast_us/masks.csv")
+    table = write_breast_table(data / "breast_us", scenarios / "breast-masks.csv")
+    masks = ImportOptions(task="segmentation", labels=table)
     return {
         "organs": write_starter(scenarios / "organs.yaml", data / "volumes/openkbp"),
         "tumours": write_starter(scenarios / "tumours.yaml", data / "volumes/msd_lung_patches"),
         "breast": write_starter(scenarios / "breast.yaml", data / "breast_us", masks),
     }
+
+
+def write_breast_table(folder: Path, table: Path) -> Path:
+    """Write the table of the breast lesions' masks, with one patient for near copies."""
+    cases = {case["file"]: case for case in read_breast_cases(folder)}
+    masks = (line for _, line in read_table(str(folder / "masks.csv")).lines)
+    rows = ({**cases[one["image"]], "mask": one["mask"]} for one in masks if one["image"] in cases)
+    write_table(table, ("file", "mask", "patient", "site"), rows)
+    return table
 
 
 def measure_starters(

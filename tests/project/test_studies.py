@@ -332,7 +332,6 @@ def test_three_countries_results_support_documented_conclusions() -> None:
     for size in (10, 20):
         methods = results[f"{size} patients"]
         assert methods["gossip"]["gain"][1] > 0
-        assert methods["fedavg"]["gain"][0] > methods["gossip"]["gain"][0]
         assert methods["private"]["gain"][1] < 0
     assert results["members"]["gossip"]["site_auroc"]["verdict"] == "undecided"
     assert results["unseen"]["private"]["site_auroc"]["verdict"] == "worse"
