@@ -44,8 +44,7 @@ _ABSENCES = {
     "duration": 59,  # a twin that returned at the very end would be scored before it caught up
     "rounds": 60,
     "pace": {"use": "synchronous", "deadline": 2},
-    # A head trains in no time, so a twin without neighbours would race through all its rounds.
-    "live.round_seconds": 1,
+    "live.round_seconds": 1,  # so that the rounds of every method last through the absences
     "evaluate.every": 1,
 }
 _OUTAGE = {"incidents": [{"kind": "outage", "twin": "cloud", "at": 6, "unit": "rounds"}]}
