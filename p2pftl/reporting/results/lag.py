@@ -36,6 +36,7 @@ class LagTracker:
         self._facts = facts
         self._sets = TwinSets(sorted(facts.twins))
         self._rounds = 0
+        self._last_exchange = -1  # the latest round in which a twin has sent a message
         self._counts: defaultdict[str, float] = defaultdict(float)
         self._final_counts: dict[str, float] = {}  # after each twin's last complete round
         self._saved: dict[tuple[str, int], float] = {}  # by twin and number of complete rounds
@@ -68,6 +69,8 @@ class LagTracker:
             case events.MessageSent() if twin == CLOUD and event.to in self._unanswered:
                 self._unanswered.remove(event.to)
                 self._replies[event.to] = self._offered[event.to]
+            case events.MessageSent() if twin != CLOUD:
+                self._last_exchange = max(self._last_exchange, event.round)
             case events.Merged():
                 self._merges[twin] = event
             case events.RoundDone():
@@ -87,6 +90,15 @@ class LagTracker:
             if self._is_outdated[twin] and self._rounds - count >= MIN_LAG
         }
         return alone | outdated | self._find_lagging(self._final_counts)
+
+    def find_twins_cut_off(self) -> set[str]:
+        """Return the twins that have merged nothing since an incident, even if no twin has."""
+        return {
+            twin
+            for twin in self._final_counts
+            if self._last_exchange - self._merged_round[twin] >= MIN_LAG
+            and self._is_interrupted(twin)
+        }
 
     def _count_training(self, twin: str, round: int, factor: float) -> None:
         self._counts[twin] += factor

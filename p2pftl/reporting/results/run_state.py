@@ -444,7 +444,11 @@ class RunState:
         has_losses = self.messages_lost or self.missed_rounds.count_by_twin(self.rounds)
         if not (self.facts.has_partners and (has_incidents or has_losses)):
             return set()
-        return self.lags.find_twins_behind() - self.influence.gone - self.facts.attacks.keys()
+        behind = self.lags.find_twins_behind()
+        has_peers = len(self.facts.twins.keys() - self.influence.gone) > 1
+        if has_peers and not self.influence.find_groups():  # groups have a finding of their own
+            behind |= self.lags.find_twins_cut_off()
+        return behind - self.influence.gone - self.facts.attacks.keys()
 
     def is_separation_scripted(self) -> bool:
         """Return whether only scripted incidents can have left twins unheard or separate."""
