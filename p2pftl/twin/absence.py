@@ -46,9 +46,10 @@ training. The cloud averages only A, B and C, and sends the result to all four.
 A twin whose only partner is the cloud waits for it twice, so a short outage uses up few rounds.
 Then it trains alone at the usual pace, and tries to upload in every round.
 
-A twin that reaches none of its neighbours has nobody to wait for, but must not get ahead. On its
-return, the others would skip to its round and take a model that was trained alone. It therefore
-waits for one deadline, as they may have done, and then trains at half the usual pace.
+A twin that reaches none of its partners has nobody to wait for, and could race through its rounds.
+It is *alone* from the second such round until it merges a model. Meanwhile it trains at half the
+usual pace. If it gets ahead all the same, a fixed partner with other neighbours does not skip to
+its round, because the whole network would follow and take a model that was trained alone.
 
 With secure aggregation, the current model is the last completed sum. A twin's own training since
 then can reach the others only as its share of the next sum.
@@ -139,8 +140,11 @@ SCRIPTED_ABSENCES = (Cause.ABSENT, Cause.RETURNING)
 SILENT_DEADLINES = 2
 """Deadlines after which a silent sender is absent. During one, it may be waiting for another."""
 
+LONE_ROUNDS = 2
+"""Rounds without a partner after which a twin is alone. One is usual on lossy links."""
+
 LONE_SLOWDOWN = 2
-"""Factor by which a twin that is cut off prolongs its rounds. Faults slow the others down too."""
+"""Factor by which a twin that is alone prolongs its rounds. Faults slow the others down too."""
 
 ASYNCHRONOUS_TRIES = 2
 """Rounds in which a twin that never waits asks for its peers' models. The first may be too soon."""
@@ -256,7 +260,7 @@ class AbsenceRule:
     def expect_partners(self, senders: Sequence[str]) -> None:
         """Decide which of the round's senders to wait for, once the twin has all its receipts."""
         current = self._twin.get_round()
-        attendance = self._twin.attendance
+        silences = self._twin.attendance.silences
         reachable = senders
         if not current.directed:
             # A partner whose message is in time here closes its round at most one deadline later.
@@ -265,18 +269,10 @@ class AbsenceRule:
             reachable = [name for name in senders if arrivals.get(name, math.inf) <= latest]
         patience = self._count_tolerated_silences()
         current.expected_senders = frozenset(
-            name for name in reachable if attendance.silences.get(name, 0) < patience
+            name for name in reachable if silences.get(name, 0) < patience
         )
-        current.lone_until = self._choose_end_of_lone_round()
-        attendance.record_absences(senders, current.expected_senders)
-
-    def record_message(self, sender: str) -> None:
-        """Record a sign of life, even one that is too late to be merged."""
-        twin = self._twin
-        twin.attendance.silences.pop(sender, None)
-        twin.attendance.absences.pop(sender, None)
-        if twin.current_round:
-            twin.current_round.lone_until = -math.inf
+        if senders and not current.expected_senders:
+            self._go_on_alone()
 
     def join_late(self, round: int) -> None:
         """Continue in `round`, which the partners have reached or closed without the twin."""
@@ -304,6 +300,8 @@ class AbsenceRule:
         attendance = twin.attendance
         has_model = received > 0 or current.takes_cloud_model
         attendance.cloud_misses += current.upload_number >= 0 and not current.takes_cloud_model
+        if has_model:
+            attendance.lone_rounds = 0
         if not is_left_out:
             attendance.late_training = None
         if (current.is_late or is_left_out) and has_model:
@@ -342,23 +340,18 @@ class AbsenceRule:
         busy = settings.peer_round_time + (settings.cloud.wait if settings.cloud else 0.0)
         return SILENT_DEADLINES + busy / settings.pace.closing_time(0.0, all_received=False)
 
-    def _choose_end_of_lone_round(self) -> float:
-        """Return until when a twin that is cut off waits for any message, or -inf if it is not."""
+    def _go_on_alone(self) -> None:
+        """Count a round without a partner, and prolong it if the twin is alone."""
         twin = self._twin
         settings = twin.settings
         current = twin.get_round()
+        # A cloud sets the pace by itself, and a live node pauses the twin.
         if settings.cloud or not (settings.pace.lockstep and settings.peer_round_time):
-            return -math.inf
-        topology = twin.topology
-        find_neighbours = (
-            topology.in_neighbours if topology.static else topology.possible_neighbours
-        )
-        rounds = twin.attendance.count_lone_rounds(find_neighbours(twin.name))
-        if current.expected_senders or not rounds:
-            return -math.inf
-        if rounds == 1 and not twin.attendance.silences:  # it has waited for no deadline yet
-            return current.closes
-        return min(current.closes, current.started_at + LONE_SLOWDOWN * settings.peer_round_time)
+            return
+        twin.attendance.lone_rounds += 1
+        if twin.attendance.is_alone:
+            usual_end = current.started_at + LONE_SLOWDOWN * settings.peer_round_time
+            current.lone_until = min(current.closes, usual_end)
 
     def _fall_behind(self, rounds: int) -> None:
         """Record missed rounds. The current model comes one hop nearer with each try."""
@@ -420,7 +413,8 @@ class RoundState:
         expected_senders: peers whose messages the twin waits for
         arrival_times: when this twin's message reached each receiver, according to the receipts
         closes: deadline for messages of peers
-        lone_until: until when a twin that reaches no neighbour waits for a message, or -inf
+        lone_until: until when a twin that is alone waits for any message, or -inf
+        has_message: whether any message has arrived during the round, even a late one
         cloud_deadline: deadline for the cloud's reply, or -inf if no reply is expected
         upload_number: message number of the upload, see `make_message_number`
         cloud_reply: the cloud's reply, None until it has arrived
@@ -446,6 +440,7 @@ class RoundState:
     arrival_times: dict[str, float] = field(default_factory=dict)
     closes: float = 0.0
     lone_until: float = -math.inf
+    has_message: bool = False
     cloud_deadline: float = -math.inf
     upload_number: int = -1
     cloud_reply: ReceivedUpdate | None = None
@@ -487,7 +482,6 @@ class AbsenceHost(Protocol):
     topology: Topology
     attendance: Attendance
     completed: int
-    current_round: RoundState | None
     shared_model: SharedModel
     shared_ranges: Ranges
 
@@ -561,7 +555,7 @@ class Attendance:
             `is_behind`, this outlasts its tries.
         was_offline: whether the twin has been offline since it last skipped to its peers' round
         silences: the number of deadlines that each sender has missed since its last message
-        absences: the number of rounds in which each sender was not awaited, since its last message
+        lone_rounds: the number of rounds without a partner to wait for, since the twin's last merge
         cloud_reply: the message number of the last model that the twin took from the cloud
         cloud_misses: how often the twin has uploaded in vain since then
         late_training: the twin's last training, for as long as it may have to be sent again
@@ -575,7 +569,7 @@ class Attendance:
     is_outdated: bool = False
     was_offline: bool = False
     silences: dict[str, int] = field(default_factory=dict)
-    absences: dict[str, int] = field(default_factory=dict)
+    lone_rounds: int = 0
     cloud_reply: int = NO_REPLY
     cloud_misses: int = 0
     late_training: LateTraining | None = None
@@ -587,6 +581,11 @@ class Attendance:
     def is_behind(self) -> bool:
         """Whether the twin must take its peers' model before it contributes."""
         return self.tries > 0
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether the twin has been cut off from all its partners, and has merged nothing since."""
+        return self.lone_rounds >= LONE_ROUNDS
 
     @property
     def current_cloud_reply(self) -> int:
@@ -603,15 +602,9 @@ class Attendance:
         for name in sorted(senders):
             self.silences[name] = self.silences.get(name, 0) + 1
 
-    def record_absences(self, senders: Iterable[str], awaited: Set[str]) -> None:
-        """Count a round for each of its senders that is not awaited."""
-        for name in senders:
-            if name not in awaited:
-                self.absences[name] = self.absences.get(name, 0) + 1
-
-    def count_lone_rounds(self, neighbours: Iterable[str]) -> int:
-        """Return the least number of rounds for which any of the neighbours has been absent."""
-        return min((self.absences.get(name, 0) for name in neighbours), default=0)
+    def record_message(self, sender: str) -> None:
+        """Record a sign of life, even one that is too late to be merged."""
+        self.silences.pop(sender, None)
 
     def awaits(self, sender: str) -> bool:
         """Return whether to wait for a sender of which only silence proves the absence."""

@@ -45,7 +45,7 @@ References:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -356,6 +356,19 @@ def collect_teachers(
         )
         for sender, update in sorted(latest.items())
     ]
+
+
+def drop_leads_of_lone_twins(
+    waiting: Sequence[ReceivedUpdate], senders: Iterable[str], number: int
+) -> Sequence[ReceivedUpdate]:
+    """Leave out the updates after round `number` of twins that are alone, unless all senders are.
+
+    Such a twin then waits for the others. See `p2pftl.twin.absence`.
+    """
+    alone = {update.header.sender for update in waiting if update.header.is_alone}
+    if alone.issuperset(senders):
+        return waiting
+    return [one for one in waiting if one.header.round <= number or not one.header.is_alone]
 
 
 def find_next_round(

@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from enum import IntEnum, auto
 from functools import cached_property
@@ -73,6 +73,7 @@ from p2pftl.twin.messaging import (
     StartedTraining,
     check_arrived_in_time,
     collect_teachers,
+    drop_leads_of_lone_twins,
     find_closing_deadline,
     find_missed_round,
     find_next_round,
@@ -560,7 +561,9 @@ class Twin:
                 codes.FORBIDDEN_MESSAGE_KIND,
                 "a message arrived, but twins do not exchange messages in this run",
             )
-        self.absence.record_message(update.header.sender)
+        self.attendance.record_message(update.header.sender)
+        if self.current_round:
+            self.current_round.has_message = True
         self.exchange.check(update)
         if update.header.kind in ROUND_KINDS:
             check_arrived_in_time(
@@ -584,7 +587,8 @@ class Twin:
         heard = find_peers_not_to_wait_for(self.mailbox.waiting, current.number)
         gossip_done = passed >= current.closes or current.expected_senders <= heard
         cloud_done = passed >= current.cloud_deadline or current.cloud_reply is not None
-        if gossip_done and cloud_done and passed >= current.lone_until:
+        pause_done = passed >= current.lone_until or current.has_message
+        if gossip_done and cloud_done and pause_done:
             self.attendance.record_silence(current.expected_senders - heard)
             self.attack_hooks.start_merge()
             self._merge(t)
@@ -610,7 +614,8 @@ class Twin:
         if self.settings.pace.catch_up:
             limit = self.find_round_limit(current.number, in_step=False)
             is_slow = self.attendance.late_training is not None
-            missed = find_missed_round(self.mailbox.waiting, current, limit, is_slow=is_slow)
+            waiting = self._list_updates_to_follow(current.number)
+            missed = find_missed_round(waiting, current, limit, is_slow=is_slow)
             if missed is not None:
                 self.absence.join_late(missed)
 
@@ -675,9 +680,21 @@ class Twin:
         if not (settings.pace.lockstep and settings.skips_rounds):
             return self.completed
         limit = self.find_round_limit(self.completed, in_step=self._is_in_step())
-        is_fixed = self.topology.static and settings.partners.is_fixed
-        waiting = self.mailbox.waiting
+        waiting = self._list_updates_to_follow(self.completed)
+        is_fixed = self._has_fixed_partners
         return find_next_round(waiting, self.completed, limit, t, has_fixed_partners=is_fixed)
+
+    @property
+    def _has_fixed_partners(self) -> bool:
+        return self.topology.static and self.settings.partners.is_fixed
+
+    def _list_updates_to_follow(self, number: int) -> Sequence[ReceivedUpdate]:
+        """Return the waiting updates that may make the twin skip from round `number`."""
+        # Changing partners cannot tell that a twin is ahead, and would wait for it in every round.
+        if not self._has_fixed_partners:
+            return self.mailbox.waiting
+        senders = self.topology.in_neighbours(self.name)
+        return drop_leads_of_lone_twins(self.mailbox.waiting, senders, number)
 
     def _is_in_step(self) -> bool:
         """Return whether the last merge included every partner, except any that are ahead."""
@@ -864,6 +881,8 @@ class Twin:
         """
         header = self.build_header("update", t, payload, mass)
         header = replace(header, reply_to=self.attendance.current_cloud_reply)
+        if self.attendance.is_alone:
+            header = replace(header, degree=0)
         for receiver in receivers:
             if relayed:
                 self.emit(

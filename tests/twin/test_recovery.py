@@ -14,9 +14,9 @@ from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import RandomNeighbours
 from p2pftl.topology.graph import StaticGraph, Topology, build_graph
-from p2pftl.topology.incidents import Leave, Outage
+from p2pftl.topology.incidents import Leave, Outage, Partition
 from p2pftl.topology.links import Link
-from p2pftl.topology.topologies import Complete, Line, Ring
+from p2pftl.topology.topologies import Complete, Line, Ring, Star
 from tests.support.history import check_history
 from tests.support.reporting.toy_state import build_run_state
 from tests.support.toys import simulate, toy
@@ -97,13 +97,15 @@ def test_twins_that_are_cut_off_do_not_make_the_others_skip_rounds(
     assert {one.twin for one in done if one.round >= 77 and one.heard} == {*run.names}
 
 
-def test_twin_whose_only_neighbour_has_left_waits_for_one_deadline(tmp_path: Path) -> None:
+def test_twin_whose_only_neighbour_has_left_trains_at_half_the_usual_pace(tmp_path: Path) -> None:
     leave = Leave("ct-02", 2.5)
     topology = Line(twins=2).build(1)
     link = Link(timeout=0.0)
     run = toy(topology, rounds=12, link=link, incidents=[leave], peer_round_time=1.5, **SLOW)
-    ends = [one.t for one in simulate(run, tmp_path).of(events.RoundDone) if one.twin == "ct-01"]
-    assert np.diff(ends[1:]) == pytest.approx([1, 61, *8 * [3]])
+    outcome = simulate(run, tmp_path)
+    ends = [one.t for one in outcome.of(events.RoundDone) if one.twin == "ct-01"]
+    assert np.diff(ends[1:]) == pytest.approx([1, *9 * [3]])
+    assert not build_run_state(run, outcome).find_twins_behind()
 
 
 def test_twin_that_returns_after_the_others_have_finished_stops_waiting(tmp_path: Path) -> None:
@@ -129,3 +131,44 @@ def test_twins_that_finish_while_their_only_neighbour_is_away_are_reported(tmp_p
         **SLOW,
     )
     assert build_run_state(run, simulate(run, tmp_path)).find_twins_behind() == {"ct-04", "ct-05"}
+
+
+@pytest.mark.parametrize("deadline", [2.0, 60.0])
+def test_network_does_not_follow_twins_that_got_ahead_alone(
+    deadline: float, tmp_path: Path
+) -> None:
+    run = toy(
+        build_triangle_with_leaves(),
+        rounds=80,
+        link=Link(latency=0.9, timeout=0.0),
+        incidents=[Outage("ct-01", 2.5, 12.0)],
+        pace=Synchronous(deadline),
+        seconds_per_sample=0.01,
+        peer_round_time=0.2,  # far too short, so that the leaves get ahead
+        task=Clock,
+    )
+    outcome = simulate(run, tmp_path)
+    check_history(outcome, run)
+    done = outcome.of(events.RoundDone)
+    assert sum(one.twin == "ct-02" for one in done) == 80
+    assert {one.twin for one in done if one.round == 79 and one.heard} == {*run.names}
+
+
+def test_fast_twin_with_random_partners_does_not_race_while_it_is_cut_off(tmp_path: Path) -> None:
+    run = toy(
+        Complete(twins=12).build(1),
+        rounds=40,
+        link=Link(timeout=0.0),
+        incidents=[Partition((("ct-01",),), 0.0, 4.0)],
+        partners=RandomNeighbours(),
+        speeds={"ct-01": 10.0},
+        peer_round_time=1.1,
+        **SLOW,
+    )
+    assert simulate(run, tmp_path).of(events.RoundDone)[-1].t < 110
+
+
+def test_star_whose_hub_returns_after_the_end_is_reported(tmp_path: Path) -> None:
+    outage = Outage("ct-01", 2.7, 200.0)
+    run = toy(Star(twins=4).build(1), rounds=12, incidents=[outage], peer_round_time=1.1, **SLOW)
+    assert build_run_state(run, simulate(run, tmp_path)).find_twins_behind() == {*run.names}

@@ -111,7 +111,7 @@ class MessageHeader:
         ranges: element ranges of the flat parameter vector that are sent
         samples: training samples of the sender
         mass: see `SharedModel`
-        degree: number of partners of the sender in this round. For the cloud, see `counted_round`.
+        degree: number of partners of the sender in this round; see `is_alone` and `counted_round`
         closes: time on the sender's clock until which it waits for this round's messages
         last_merged: last round in which the sender merged an update from the receiver, or -1. In a
             cloud reply, the round that the twins have reached.
@@ -149,6 +149,14 @@ class MessageHeader:
     def withheld(self) -> bool:
         """Whether the sender withholds its update and sends only this header."""
         return not self.ranges
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether the sender of an update has merged nothing since it was cut off.
+
+        It then states that it has no partners, which adds no bytes.
+        """
+        return self.degree == 0
 
     @property
     def counted_round(self) -> int:
