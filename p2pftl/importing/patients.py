@@ -73,7 +73,7 @@ def settle_patients(data: ImportedData, options: ImportOptions) -> ImportedData:
     """Copy the named DICOM tags, and qualify the stated patients. Without any, guess groups.
 
     Raises:
-        DataError: E334 for an unknown name in `--patient-column`
+        DataError: E334 for a name in `--patient-column` that is unknown or has empty cells
     """
     tags = {
         column: tag
@@ -196,12 +196,14 @@ def _ids_restart(rows: Sequence[Row], column: str) -> bool:
 def _qualify_patients(data: ImportedData, options: ImportOptions) -> ImportedData:
     """Put the cells of the first columns in `--patient-column` before each id."""
     *scope, last = options.patient_parts
-    unknown = [name for name in scope if name not in data.rows[0]]
+    # An empty cell would make a further patient of a person whose other cells are filled.
+    named = [row for row in data.rows if row.get("patient")]
+    unknown = [name for name in scope if not all(row.get(name) for row in named)]
     if options.has_field("patient") and last not in ("", "patient"):
         unknown.append(last)
     if unknown:
-        problem = f"the cases have no column or field {unknown[0]} that could name their patients"
-        fix = "name a column of your table, or fields of --files, as in site,patient"
+        problem = f"some or all cases have no {unknown[0]} that could name their patients"
+        fix = "name a filled column of your table, or fields of --files, as in site,patient"
         raise DataError(codes.INVALID_MANIFEST, problem, where="--patient-column", fix=fix)
     for column in ("label", "split"):
         if options.has_field("patient") and not last and _ids_restart(data.rows, column):

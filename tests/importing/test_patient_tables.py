@@ -149,3 +149,14 @@ def test_headerless_table_of_study_folders_that_contradicts_the_top_folders_is_a
         import_folder(root, ImportOptions())
     rows = import_folder(root, ImportOptions(labels=root / "studies.csv")).rows
     assert [row["label"] for row in rows] == [f"{k // 2 % 2}" for k in range(24)]
+
+
+def test_issuer_that_some_files_lack_cannot_divide_the_patients(tmp_path):
+    for k in range(8):
+        tags = {"PatientID": f"{1 + k // 2}", "IssuerOfPatientID": "N" if k % 2 else ""}
+        file = tmp_path / "ab"[k // 2 % 2] / f"{k}.dcm"
+        file.parent.mkdir(exist_ok=True)
+        save(make_slice(draw_slice(k), k, **tags), file)
+    options = ImportOptions(files="{label}/*", patient_column="IssuerOfPatientID,PatientID")
+    with pytest.raises(DataError, match=r"E334.*issuerofpatientid"):
+        import_folder(tmp_path, options)
