@@ -29,7 +29,7 @@ _PERSONAL = re.compile(
 _DATE = re.compile(r"\d+([-./])\w+\1\d+")
 _MIN_ID = 10**5  # a larger whole number is taken for an id or a date
 _MAX_CATEGORIES = 50
-_MAX_CATEGORIES_WITHOUT_PATIENTS = 10  # a value of several rows may then be one person's name
+_MAX_CATEGORIES_WITHOUT_PATIENTS = 5  # a study has more people, so these cannot be their names
 _WORD_BREAK = re.compile(r"[\s,._]+")
 
 
@@ -100,11 +100,10 @@ def _is_usable(data: ImportedData, column: str) -> bool:
     numbers = parse_numbers(cells)
     if 2 * len(numbers) > len(cells):
         return max(map(abs, numbers)) < _MIN_ID or not all(map(float.is_integer, numbers))
-    if 2 * sum(map(_is_like_name, cells)) > len(cells):
-        return False
     patients = {row.get("patient") or row.get("split_group") or id(row) for row in filled}
     limit = _MAX_CATEGORIES if "patient" in data.stated else _MAX_CATEGORIES_WITHOUT_PATIENTS
-    return len(cells) <= min(limit, max(2, len(patients) / 2))
+    is_shared = len(cells) <= min(limit, max(2, len(patients) / 2))
+    return is_shared and ("patient" in data.stated or not all(map(_is_like_name, cells)))
 
 
 def _is_like_name(cell: str) -> bool:

@@ -205,9 +205,9 @@ def test_table_copies_usable_columns_but_no_names_birth_dates_or_ids(tmp_path):
         (["Jane Doe", "Émile van Dyck", "Li Wei"], False),
         (["DOE, J.", "ROE, R."], False),
         (["doe^jane", "roe^richard"], False),
-        ([f"{letter}ansen" for letter in "bcdfghjklmnp"], False),
+        ([f"{letter}ansen" for letter in "bcdfgh"], False),
         (["never smoked", "Former smoker", "current"], True),
-        (["Siemens", "GE", "Canon"], True),
+        (["SIEMENS", "GE MEDICAL SYSTEMS", "Canon Medical"], True),
     ],
 )
 def test_repeated_text_under_an_unknown_title_is_not_copied_if_it_may_be_names(
@@ -220,6 +220,16 @@ def test_repeated_text_under_an_unknown_title_is_not_copied_if_it_may_be_names(
     write_file(tmp_path / "data/labels.csv", "\n".join(lines))
     table = write_starter_scenario(str(tmp_path / "s"), tmp_path / "data").table
     assert ("wer" in read_rows(table)[0]) == is_copied
+
+
+def test_text_that_several_stated_patients_share_is_copied_even_if_it_looks_like_names(tmp_path):
+    lines = ["file,label,patient,tumour"]
+    for k in range(24):
+        write_file(tmp_path / f"data/{k}.png", make_noise(k))
+        lines.append(f"{k}.png,{k // 2 % 2},p{k // 2},Stage {'I' * (1 + k // 2 % 3)}")
+    write_file(tmp_path / "data/labels.csv", "\n".join(lines))
+    table = write_starter_scenario(str(tmp_path / "s"), tmp_path / "data").table
+    assert read_rows(table)[0]["tumour"] == "Stage I"
 
 
 def test_ids_that_restart_in_each_class_are_noted_until_the_user_divides_them(tmp_path):
