@@ -413,8 +413,7 @@ class RoundState:
         expected_senders: peers whose messages the twin waits for
         arrival_times: when this twin's message reached each receiver, according to the receipts
         closes: deadline for messages of peers
-        lone_until: until when a twin that is alone waits for any message, or -inf
-        has_message: whether any message has arrived during the round, even a late one
+        lone_until: the earliest end of the round for a twin that is alone, otherwise -inf
         cloud_deadline: deadline for the cloud's reply, or -inf if no reply is expected
         upload_number: message number of the upload, see `make_message_number`
         cloud_reply: the cloud's reply, None until it has arrived
@@ -440,7 +439,6 @@ class RoundState:
     arrival_times: dict[str, float] = field(default_factory=dict)
     closes: float = 0.0
     lone_until: float = -math.inf
-    has_message: bool = False
     cloud_deadline: float = -math.inf
     upload_number: int = -1
     cloud_reply: ReceivedUpdate | None = None

@@ -526,12 +526,8 @@ class Twin:
             self.mailbox, received, t, self._check_update, self.completed
         )
         self.emit(event)
-        if update is not None and not self.exchange.receive(t, update):
-            self._store_message(t, update)
-        # Even a message that is too late ends the wait of a twin that was cut off.
-        self._merge_if_ready(t, message_arrived=True)
-
-    def _store_message(self, t: float, update: ReceivedUpdate) -> None:
+        if update is None or self.exchange.receive(t, update):
+            return
         if update.header.is_call:
             self._follow_call(t, update)
         elif update.header.kind == "answer":
@@ -543,6 +539,7 @@ class Twin:
             # Otherwise only a sender's newest update matters, and older ones need not be kept.
             self.mailbox.store_update(update, keep_older=keep_older)
             self._move_closing_deadline(t)
+        self._merge_if_ready(t, message_arrived=True)
 
     def _move_closing_deadline(self, t: float) -> None:
         """In a closing round, keep waiting for as long as a slower partner makes progress."""
@@ -562,8 +559,6 @@ class Twin:
                 "a message arrived, but twins do not exchange messages in this run",
             )
         self.attendance.record_message(update.header.sender)
-        if self.current_round:
-            self.current_round.has_message = True
         self.exchange.check(update)
         if update.header.kind in ROUND_KINDS:
             check_arrived_in_time(
@@ -587,8 +582,7 @@ class Twin:
         heard = find_peers_not_to_wait_for(self.mailbox.waiting, current.number)
         gossip_done = passed >= current.closes or current.expected_senders <= heard
         cloud_done = passed >= current.cloud_deadline or current.cloud_reply is not None
-        pause_done = passed >= current.lone_until or current.has_message
-        if gossip_done and cloud_done and pause_done:
+        if gossip_done and cloud_done and passed >= current.lone_until:
             self.attendance.record_silence(current.expected_senders - heard)
             self.attack_hooks.start_merge()
             self._merge(t)

@@ -53,6 +53,8 @@ from tests.support.toys import Toy, build_one_way_topology
 
 TRAINING_SECONDS = 0.5
 """The time for which a toy twin of speed 1 trains in each round."""
+MESSAGE_BYTES = 330
+"""The approximate size of a toy twin's message."""
 FIRST_SECURE_SEED = 1_000_000
 """From this seed on, every scenario has a secure sum."""
 FIRST_WAITING_SEED = 2_000_000
@@ -206,7 +208,8 @@ def predict_round_time(toy: Toy) -> Toy:
         for name in toy.settings.everyone
     )
     hops = 3 * len(toy.settings.everyone) if toy.settings.exchange else 1
-    delay = hops * (network.default_link.latency + network.default_link.jitter)
+    link = network.default_link
+    delay = hops * (link.latency + link.jitter + MESSAGE_BYTES / link.bandwidth)
     seconds = training + delay * network.bound_link_slowdown(to_cloud=False)
     return replace(toy, settings=replace(toy.settings, peer_round_time=seconds))
 
