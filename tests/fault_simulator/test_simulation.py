@@ -36,13 +36,16 @@ from tests.fault_simulator.simulate import check_seed
 from tests.support.cases import keep_fast, slow
 
 FOUND = {
+    163: "a twin that was alone under a tree lost its model for the sweep at a checkpoint",
     300: "twins with changing partners made each other skip rounds for good",
     337: "a twin that died in its last round continued in the past of the others",
     487: "a crash that was scripted for the time when its twin was dead came late",
     510: "a message of a process that died before it reported it arrived too late",
     688: "what followed a scripted incident after the last round depended on the workers' order",
     871: "twins that had got ahead of the cloud stayed so",
+    1106: "a twin with a congested uplink went on alone at full speed, and never emptied it",
     1121: "a twin that died again at once continued before its last revival",
+    1290: "a model from a round that its twin had skipped to counted with later training",
     1327: "an upload that was lost counted as training in the model of the cloud",
     1626: "the weights of a merge were above 1 if neighbours change between rounds",
     6035: "a twin that died after its last round was revived before an incident that was past",
@@ -52,7 +55,7 @@ FOUND = {
 }
 
 
-@pytest.mark.parametrize("seed", keep_fast(FOUND, 300, 337, 688, 871, 6035, 900002))
+@pytest.mark.parametrize("seed", keep_fast(FOUND, 300, 337, 688, 871, 1290, 6035, 900002))
 def test_fault_simulation_passes_on_regression_seeds(seed: int) -> None:
     assert check_seed(seed) is None, FOUND[seed]
 

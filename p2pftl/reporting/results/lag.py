@@ -181,7 +181,9 @@ class LagTracker:
         return self._relayed.get((sender, round, twin), own)
 
     def _get_count_in_round(self, twin: str, round: int, unknown: float) -> float:
-        return self._sent.get((twin, round), self._counts.get(twin, unknown))
+        # A twin that has skipped to a round has not trained for it, and may have gone on since.
+        untrained = self._saved.get((twin, round + 1), self._counts.get(twin, unknown))
+        return self._sent.get((twin, round), untrained)
 
     def _find_lagging(self, rounds: Mapping[str, float]) -> set[str]:
         # A twin that goes on from a faster twin's model can hold more rounds than the run has.
