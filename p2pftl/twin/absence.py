@@ -348,6 +348,9 @@ class AbsenceRule:
         # A cloud sets the pace by itself, and a live node pauses the twin.
         if settings.cloud or not (settings.pace.lockstep and settings.peer_round_time):
             return
+        # Nobody takes a lone twin's model for a secure sum, and its silence would abort the sum.
+        if settings.secure_aggregation:
+            return
         twin.attendance.lone_rounds += 1
         if twin.attendance.is_alone:
             usual_end = current.started_at + LONE_SLOWDOWN * settings.peer_round_time

@@ -51,6 +51,7 @@ class LagTracker:
         self._merged_round: defaultdict[str, float] = defaultdict(lambda: -1)
         self._merged_at: dict[str, float] = {}
         self._is_outdated: dict[str, bool] = {}
+        self._has_stated_counts = False
 
     def apply_event(self, event: events.Event) -> None:
         """Update the counts with the next event."""
@@ -93,6 +94,8 @@ class LagTracker:
 
     def find_twins_cut_off(self) -> set[str]:
         """Return the twins that have merged nothing since an incident, even if no twin has."""
+        if self._has_stated_counts:  # a sum of batches is merged only when there is a new one
+            return set()
         return {
             twin
             for twin in self._final_counts
@@ -112,6 +115,7 @@ class LagTracker:
         has_weights = merge is not None and any(merge.weights.values())
         if merge and merge.rounds_held is not None:
             self._counts[twin] = merge.rounds_held
+            self._has_stated_counts = True
         elif merge and has_weights:
             self._counts[twin] = self._average_counts(merge)
         elif done.heard and not (merge or done.is_outdated):  # no event describes what it took
