@@ -53,11 +53,13 @@ def test_stray_image_beside_patient_folders_does_not_break_grouping_by_patient(
     assert len({one.patient for one in import_source(tmp_path).list_samples({}, 0).samples}) == 11
 
 
-def test_patient_ids_that_differ_in_case_are_one_patient(tmp_path: Path) -> None:
+def test_patient_ids_that_differ_in_case_are_imported_as_written(tmp_path: Path) -> None:
     write_noise(tmp_path, (f"{k}.png" for k in range(8)))
     lines = [f"{k}.png,{CLASSES[k // 4]},{'pP'[k % 2]}{k // 2}" for k in range(8)]
     (tmp_path / "labels.csv").write_text("\n".join(["file,label,patient", *lines]))
-    assert len({one.patient for one in import_source(tmp_path).list_samples({}, 0).samples}) == 4
+    catalogue = import_source(tmp_path).list_samples({}, 0)
+    assert len({one.patient for one in catalogue.samples}) == 8
+    assert any(note.startswith("E306") for note in catalogue.notes)
 
 
 def test_site_without_test_images_gets_a_warning(tmp_path: Path) -> None:
