@@ -15,7 +15,7 @@ A simulation needs nothing from hospital/, which holds the service for real site
 import logging
 from importlib import import_module
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 # `open` is public too, but a star import of it would shadow the built-in.
 __all__ = ["Comparison", "Data", "Model", "Run", "compare", "load_model", "run"]
 _PUBLIC_MODULES = ("errors", "policies")
