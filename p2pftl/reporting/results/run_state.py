@@ -313,7 +313,9 @@ class RunState:
         frequent as validation scores.
         """
         tests = self.score_counts["test"]
-        if tests and (self.status or tests >= self.score_counts["validation"]):
+        # A twin's test score follows its validation score, and the view may be drawn in between.
+        is_frequent = tests + 1 >= self.score_counts["validation"]
+        if tests and (self.status or is_frequent):
             return "test"
         return "validation"
 

@@ -38,6 +38,20 @@ def test_run_state_counts_sent_bytes_and_lost_messages():
     assert board.messages_lost == sum(event.arrives is None for event in sent)
 
 
+def test_displayed_split_stays_test_while_every_evaluation_includes_a_test():
+    board = RunState()
+    shown = []
+    for event in staged():
+        if not isinstance(event, fact.Scored):
+            board.apply_event(event)
+        elif event.split == "test":
+            for split in ("validation", "test"):
+                board.apply_event(replace(event, split=split))
+                shown.append(board.split)
+    assert len(shown) > 4
+    assert {*shown[1:]} == {"test"}
+
+
 def test_run_progress_is_monotonic_and_ends_at_one():
     board, last = RunState(), 0.0
     for event in staged():
