@@ -53,7 +53,7 @@ def build_metric_table(results: ComparisonResults, key: str) -> Table:
         ]
         for row in rows
     ]
-    headings = "variant", ">seeds", ">mean", ">difference", ">p", "verdict"
+    headings = "variant", ">seeds", ">mean", ">difference", ">Holm p", "verdict"
     shown = len(headings) if results.has_several_variants else headings.index(">difference")
     lines = [line[:shown] for line in lines] if means else []
     return Table(headings[:shown], lines, describe_caveats(rows))
