@@ -60,6 +60,12 @@ def tabulate_site_results(run: RunRecord) -> Table:
     titles = {USED: "this run"}
     if any(site[OWN] for _, site in sites):
         titles |= {OWN: "local training", "difference": "difference"}
+    caption = ""
+    if not run.detector and not all(site[USED] for _, site in sites):
+        caption = (
+            "A site with “-” has no score, for example because all its test cases have one class."
+            " It does not count in the overall score."
+        )
     if overall := run.headline.by_scope.get("own"):
         patients = sum(site["patients"] for site in known.values() if site[USED] or run.detector)
         total = {USED: overall.score, "patients": patients}
@@ -75,7 +81,7 @@ def tabulate_site_results(run: RunRecord) -> Table:
         for name, site in sites
     ]
     headings = [f">{title}" for title in (f"test {run.facts.split_unit}s", *titles.values())]
-    return Table(["site", *headings], rows)
+    return Table(["site", *headings], rows, caption)
 
 
 def _make_site_cell(site: SummaryDict, key: str, metric: Metric, headline: Headline) -> Cell | None:

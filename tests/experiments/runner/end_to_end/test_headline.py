@@ -11,6 +11,7 @@ from sklearn.metrics import roc_auc_score
 
 import p2pftl
 from p2pftl.experiments.comparison.analysis.run_results import TwinSelection, collect_run_result
+from p2pftl.reporting.report.pages.benefit import tabulate_site_results
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
@@ -85,6 +86,19 @@ def test_terminal_summary_report_api_and_comparison_show_same_main_score(tmp_pat
         interval = compared.estimate_metric("site_accuracy").interval
         assert interval == pytest.approx(evaluation["classifier"]["by_image"]["accuracy"], abs=1e-5)
     assert f"<dt>together</dt><dd>{auroc:.3f}<" in comparison.report.read_text()
+
+
+def test_site_with_one_class_is_explained_and_left_out_of_overall_patients(tmp_path):
+    table = write_sites(tmp_path, signal=9, flipped="west", patients=40)
+    lines = table.read_text().splitlines()
+    table.write_text("\n".join(line for line in lines if not {"west", "ill"} <= {*line.split(",")}))
+    settings = describe_scenario(table) | METHODS["shared head"]
+    run = load_run(run_locally(write_scenario(tmp_path, settings), out=tmp_path / "run").folder)
+    by_site = tabulate_site_results(run)
+    patients = {row[0].text: int(row[1].text) for row in by_site.iterate_cells()}
+    overall = patients.pop("overall")
+    assert overall == sum(patients.values()) - patients["west"]
+    assert "one class" in by_site.caption
 
 
 @pytest.mark.parametrize(("task", "metric"), [("regression", "mae"), ("multilabel", "auroc")])
