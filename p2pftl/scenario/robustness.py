@@ -39,7 +39,9 @@ def find_aggregator_conflicts(scenario: Scenario, topology: Topology) -> Iterato
         if too_few := [name for name, count in most.items() if count < rule.needed]:
             problem = f"{_describe_rule(rule, min(most.values()))}, not {rule.attackers}"
             problem += f" ({join_names(too_few)})"
-            fix = f"give every twin {rule.needed} neighbours or more, or use fewer `attackers`"
+            fix = (
+                f"give every twin {rule.needed} neighbours or more, or lower `aggregator.attackers`"
+            )
             yield Conflict("aggregator", problem, fix, codes.TOO_FEW_NEIGHBOURS)
     if cloud_rule and (twins := _count_uploads(scenario, topology)) <= cloud_rule.needed:
         problem = f"{_describe_rule(cloud_rule, twins, cloud=True)}, not {cloud_rule.attackers}"
