@@ -15,6 +15,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
+import networkx as nx
+
 from p2pftl.core import events
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.policies.aggregators import WeightedMean
@@ -135,8 +137,14 @@ def find_unreported_lags(toy: Toy, outcome: Outcome) -> Iterator[str]:
     state = build_run_state(toy, outcome)
     named = (state if _has_faults(toy, outcome) else state.lags).find_twins_behind()
     held = read_clocks(outcome)
-    most = min(max(held.values()), toy.settings.rounds)
-    for name in sorted(held.keys() - state.influence.gone - named):
+    present = held.keys() - state.influence.gone
+    for name in sorted(present - named):
+        comparable = held.keys()
+        # Such a model counts batches. A smaller part of a split network has fewer, but lacks none.
+        if isinstance(toy.settings.exchange, BatchSums):
+            graph = toy.simulated_network.topology.graph().subgraph(present).to_undirected()
+            comparable = nx.node_connected_component(graph, name)
+        most = min(max(held[other] for other in comparable), toy.settings.rounds)
         if most - held[name] > MAX_LAG:
             yield f"{name} ends with {held[name]:.1f} of {most:.1f} rounds of training, unreported"
 

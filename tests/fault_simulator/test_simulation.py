@@ -52,6 +52,7 @@ FOUND = {
     11382: "a run could not pause if it waited only for a scripted crash",
     21996: "a twin that crashed in its last round, as scripted, sent messages into others' past",
     900002: "two twins skipped rounds in turn, and each waited for the other",
+    1000117: "the smaller part of a split network was taken to lack batches",
     2000007: "a twin that was alone paused so long that the others left it out of every sum",
 }
 
