@@ -69,9 +69,16 @@ class PrivateSite(WatchedSite):
         """Send so many studies; `label_and_learn` makes them usable."""
         scanner = SimulatedCt(self.station, size=32, slices=1)
         new = [scanner.scan_patient(next(self.numbers), datetime.now(UTC)) for _ in range(count)]
+        expected = self.count_studies().received + count
         send_until_stored([study.objects[0] for study in new], TITLE, self.address)
         self.studies += new
-        self.wait("the studies", lambda: not self.count_studies().arriving)
+
+        # A node files a study after it has stored it. Labels for a part would close a batch early.
+        def are_complete() -> bool:
+            counts = self.count_studies()
+            return counts.received >= expected and not counts.arriving
+
+        self.wait("the studies", are_complete)
 
     def list_events(self, kind: type[E]) -> list[E]:
         files = self.folder.glob(f"*/{EVENTS_FILE}")
