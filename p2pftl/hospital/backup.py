@@ -73,16 +73,18 @@ class _Mirror:
     def update(self) -> bool:
         """Copy changed files and delete removed ones, and return whether there were any."""
         present: dict[Path, object] = {}
+        started = {*self._copied}
         for file in self._list_files():
             with suppress(FileNotFoundError):  # the node has just deleted it
                 status = file.stat()
                 version = status.st_ino, status.st_size, status.st_mtime_ns
                 copy = self._target / file.relative_to(self._source)
                 if self._copied.get(copy) != version:
+                    started.add(copy)  # a deletion can interrupt the copying after the content
                     self._copy_file(file, copy)
                 present[copy] = version
-        for copy in self._copied.keys() - present.keys():
-            copy.unlink()
+        for copy in started - present.keys():
+            copy.unlink(missing_ok=True)
         has_changed = present != self._copied
         self._copied = present
         return has_changed

@@ -203,6 +203,27 @@ def test_backups_during_intake_have_exactly_the_images_of_their_index(
             assert {file.stem for file in list_files(restored.store.studies)} == indexed
 
 
+def test_backup_lacks_an_image_whose_patient_is_withdrawn_while_it_is_copied(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy_content = shutil.copyfile
+    withdrawn_during = []
+
+    def copy_and_withdraw(source: Path, target: Path, **options: bool) -> None:
+        copy_content(source, target, **options)
+        if source.suffix == ".dcm":
+            withdraw(bench.store, "P1")
+            withdrawn_during.append(source)
+
+    with open_bench(site.folder, key=site.secret) as bench:
+        bench.receive(make_series("P1", 1))
+        bench.work()
+        monkeypatch.setattr(shutil, "copyfile", copy_and_withdraw)
+        write_backup(site, tmp_path / "copy")
+    assert len(withdrawn_during) == 1
+    assert not [*(tmp_path / "copy").rglob("*.dcm")]
+
+
 @pytest.mark.parametrize(
     ("target", "code"), [("site", codes.OUTPUT_EXISTS), ("site/new", codes.INVALID_OPTIONS)]
 )
