@@ -139,7 +139,7 @@ def find_unreported_lags(toy: Toy, outcome: Outcome) -> Iterator[str]:
     held = read_clocks(outcome)
     present = held.keys() - state.influence.gone
     for name in sorted(present - named):
-        comparable = held.keys()
+        comparable = {*held}
         # Such a model counts batches. A smaller part of a split network has fewer, but lacks none.
         if isinstance(toy.settings.exchange, BatchSums):
             graph = toy.simulated_network.topology.graph().subgraph(present).to_undirected()
