@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from collections import deque
@@ -132,6 +133,8 @@ class SitePacs(ExitStack):
     def _guard(self, work: Callable[[], None]) -> None:
         try:
             work()
+        except asyncio.CancelledError:
+            pass  # The node is stopping, and has cancelled the computations that were waiting.
         except Exception as error:
             self._error.append(error)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from collections.abc import Callable
@@ -96,6 +97,8 @@ class PacsResultService:
         try:
             with closing(self._open_store()) as store:
                 self._repeat(make(store).process_pending, woken)
+        except asyncio.CancelledError:
+            pass  # The node is stopping. Series without an answer get one at the next start.
         except P2pftlError as error:
             self._error = error
         except Exception as error:  # its text may quote a header

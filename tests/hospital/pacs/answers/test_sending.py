@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime
 import gc
 import ipaddress
@@ -341,6 +342,25 @@ def test_prediction_service_shuts_down_despite_unresponsive_pacs(
             while connection.recv(4096):
                 pass
     assert (logged_store.list_states(), logged_store.lines) == (["queued"], [])
+
+
+def test_prediction_service_ends_quietly_if_stopping_node_cancels_its_computation(
+    logged_store: LoggedStore, pacs: Pacs, trained: Callable[[str], Trained]
+) -> None:
+    logged_store.serve(trained("classifier"))
+    callers: list[threading.Thread] = []
+
+    def cancel(job: Callable[[], Any]) -> Any:
+        callers.append(threading.current_thread())
+        raise asyncio.CancelledError
+
+    with PacsResultService(
+        pacs.describe(), logged_store.open_store, cancel, logged_store.say
+    ) as service:
+        wait_for(lambda: callers)
+        # pytest fails a test in which a thread ends with an exception.
+        callers[0].join(PATIENCE)
+        service.raise_thread_error()
 
 
 def test_prediction_service_propagates_background_thread_error(
