@@ -22,6 +22,7 @@ from p2pftl.hospital.consortium.experiments import select_experiment
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.pacs.overview import StudyCounts
 from tests.support.hospital.tap import hash_image
+from tests.support.waiting import PATIENCE
 
 ALONE = "topology.twins=1"
 # The site's random key splits the patients. So many are held out that both classes always are.
@@ -37,7 +38,7 @@ class WatchedSite(HospitalSite):
             self.check_node()
             return holds()
 
-        wait_until(has_happened, what)
+        wait_until(has_happened, what, PATIENCE)
 
     def count_studies(self) -> StudyCounts:
         return self.read_overview().studies

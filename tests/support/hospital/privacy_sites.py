@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import yaml
 
-from examples.hospital.network import PATIENCE_S, Address, send_until_stored, wait_until
+from examples.hospital.network import Address, send_until_stored, wait_until
 from examples.hospital.pacs import TITLE
 from examples.hospital.scanners import SimulatedCt, Study
 from examples.hospital.sites import Federation, federate
@@ -25,6 +25,7 @@ from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from tests.support.hospital.nodes import p2pftl, write_pictures
 from tests.support.hospital.pacs_sites import WatchedSite, get_labels
 from tests.support.hospital.watched import SEEN_FOLDER
+from tests.support.waiting import PATIENCE
 
 E = TypeVar("E", bound=events.Event)
 
@@ -63,7 +64,7 @@ class PrivateSite(WatchedSite):
 
     def wait_for_exit(self) -> int:
         assert self.process is not None
-        return self.process.wait(PATIENCE_S)
+        return self.process.wait(PATIENCE)
 
     def add_patients(self, count: int) -> None:
         """Send so many studies; `label_and_learn` makes them usable."""
@@ -118,7 +119,7 @@ def label_and_learn(sites: Sequence[PrivateSite], stop: Callable[[], object] = b
     for site in sites:
         site.write_labels(get_labels(site.studies))
     # A twin still idles for a moment after it has taken the studies.
-    wait_until(lambda: stop() or max(map(count_rounds, sites)) > before, "another cycle")
+    wait_until(lambda: stop() or max(map(count_rounds, sites)) > before, "another cycle", PATIENCE)
     wait_for_rest(sites, stop)
 
 
@@ -131,7 +132,7 @@ def wait_for_rest(sites: Sequence[PrivateSite], stop: Callable[[], object] = boo
         rounds = {site.find_idle_round() for site in sites}
         return len(rounds) == 1 and rounds == set(map(count_rounds, sites))
 
-    wait_until(lambda: stop() or is_at_rest(), "the end of the cycles")
+    wait_until(lambda: stop() or is_at_rest(), "the end of the cycles", PATIENCE)
 
 
 def get_shared_heads(sites: Sequence[PrivateSite]) -> set[str]:
