@@ -130,6 +130,7 @@ class Catalogue:
             stored, or "" if unknown
         group: meaning of `Sample.patient`: a patient or, if patients are unknown, a block of
             neighbouring images, or a single image with its copies
+        has_split_groups: whether a `ManifestRow.split_group` gives several images one key
         identities: identity of each sample. Required only in the catalogue of a live site.
         copy_groups: a key for each sample that its near copies in the same given part share, or
             empty. A simulation makes it the sample's patient.
@@ -159,6 +160,7 @@ class Catalogue:
     amounts: tuple[str, ...] = ()
     checksum: str = ""
     group: Group = "patient"
+    has_split_groups: bool = field(default=False, kw_only=True)
     identities: tuple[SampleIdentity, ...] = field(default=(), repr=False, compare=False)
     copy_groups: tuple[str, ...] = field(default=(), repr=False, compare=False, kw_only=True)
     fold_groups: tuple[str, ...] = field(default=(), repr=False, compare=False, kw_only=True)
@@ -185,6 +187,17 @@ class Catalogue:
     def label_unit(self) -> Unit:
         """The level at which labels are given: image, series, study, patient or folder."""
         return next((sample.place.unit for sample in self.samples if sample.place), "image")
+
+    def name_split_unit(self, *, has_volumes: bool) -> str:
+        """Return the noun under which reports count the values of `Sample.patient`.
+
+        The noun is "patient", "block", "image" or "volume".
+        """
+        if self.group != "image":
+            return self.group
+        if self.has_split_groups:
+            return "block"
+        return "volume" if has_volumes else "image"
 
     def select_samples(self, is_kept: Sequence[bool]) -> Self:
         """Return a catalogue of the marked samples, with their identities and copy groups."""

@@ -350,8 +350,7 @@ class Plan(Federation):
         if data.source.reads_colour:
             facts["is_colour"] = True
         if self.catalogue.group != "patient":
-            is_by_volume = self.catalogue.group == "image" and data.source.has_volumes
-            facts["group"] = "volume" if is_by_volume else self.catalogue.group
+            facts["group"] = self.catalogue.name_split_unit(has_volumes=data.source.has_volumes)
         if self.label_unit != "image":
             facts["unit"] = self.label_unit
             facts["cases"] = len(self.list_cases(samples))
@@ -401,7 +400,7 @@ class Plan(Federation):
         own = {name: shard.own_test for name, shard in self.acquired_shards.items()}
         left_out = {site: shard.test for site, shard in self.left_out_shards.items()}
         # Without patients, copies of an image share an ID, but each of them is tested.
-        is_by_image = self.catalogue.group == "image"
+        is_by_image = self.catalogue.group == "image" and not self.catalogue.has_split_groups
         return {
             kind: {
                 site: len(test if is_by_image else {sample.patient for sample in test})

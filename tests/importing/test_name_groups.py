@@ -15,7 +15,9 @@ from p2pftl.data.sources.volumes import Volumes
 from p2pftl.importing.name_patterns import find_name_groups
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.starter.template import write_starter_scenario
+from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.plan import build_plan_from_federation
 from p2pftl.scenario.shards import divide_among_twins
 from tests.support.data.ct_volume import make_volume, write_nifti
 from tests.support.data.imports import get_detail, import_source, read_rows
@@ -191,6 +193,17 @@ def test_guessed_groups_stay_together_but_are_no_patients(tmp_path, task):
     assert (catalogue.group, len(samples)) == ("image", 96)
     assert any("optimistic" in note for note in catalogue.notes)
     assert {row["patient"] for row in read_rows(source.manifest)} == {""}
+
+
+def test_plan_counts_guessed_groups_as_blocks_and_not_as_images(tmp_path):
+    root = tmp_path / "data"
+    write(root, "{c}/{word} ({z}).png")
+    starter = write_starter_scenario(str(tmp_path / "s"), root, ImportOptions())
+    scenario = load_scenario(starter.path, ["model=compact"])
+    federation = build_federation(scenario).prepare_data(lambda done, total: None)
+    data = build_plan_from_federation(federation).to_plan_info()["data"]
+    assert (data["images"], data["patients"], data["group"]) == (96, 24, "block")
+    assert 4 * sum(data["tests"]["own"].values()) == data["test"]
 
 
 def test_template_that_new_suggests_states_the_guessed_groups_as_patients(tmp_path):

@@ -185,6 +185,7 @@ class Domains(DataSource):
         groups = {catalogue.group for catalogue in catalogues.values()}
         return Catalogue(
             group=groups.pop() if len(groups) == 1 else "block",
+            has_split_groups=any(catalogue.has_split_groups for catalogue in catalogues.values()),
             samples=tuple(
                 _add_domain_prefix(domain_names[twin], sample)
                 for twin, catalogue in catalogues.items()

@@ -109,7 +109,7 @@ class Listing:
         manifest: the label table, if one line of it can label several images
         has_blocks: whether the key `block` divides the patients
         doubts: warnings about the pixels and headers, which precede `notes.findings`
-        group, is_colour, input_facts: see `Catalogue`
+        group, has_split_groups, is_colour, input_facts: see `Catalogue`
     """
 
     items: list[ListedItem]
@@ -125,6 +125,7 @@ class Listing:
     has_blocks: bool = False
     doubts: Sequence[DataWarning] = ()
     group: Group = "patient"
+    has_split_groups: bool = False
     is_colour: bool = False
     input_facts: Mapping[str, object] = field(default_factory=dict)
 
@@ -193,6 +194,7 @@ def join_split_groups(listing: Listing) -> None:
     items = listing.items
     links = [item.row.split_group and (item.row.split, item.row.split_group) for item in items]
     keys = merge_linked_patient_keys([item.patient for item in items], links)
+    listing.has_split_groups = len(set(keys)) < len({item.patient for item in items})
     for item, key in zip(items, keys, strict=True):
         item.patient = key
     count = sum(map(bool, links))
@@ -287,6 +289,7 @@ def build_catalogue(
         amounts=tuple(classes[k] for k, values in enumerate(columns) if {*values} - {None, 0, 1}),
         checksum=hash_samples(samples, [item.content for item in items]),
         group=listing.group,
+        has_split_groups=listing.has_split_groups,
         identities=tuple(map(_identify_item, items)),
         input_facts=listing.input_facts,
         is_colour=listing.is_colour,

@@ -102,12 +102,11 @@ def _refuse(model: TrainedModel, problem: str) -> UsageError:
 
 
 def _describe_data(data: LabelledData) -> dict[str, object]:
-    is_by_volume = data.catalogue.group == "image" and data.source.has_volumes
     return {
         "use": get_policy_name(data.source),
         "synthetic": data.catalogue.synthetic,
         "selection": data.selection,
-        "group": "volume" if is_by_volume else data.catalogue.group,
+        "group": data.catalogue.name_split_unit(has_volumes=data.source.has_volumes),
         "are_volumes": data.source.has_volumes,
         "images": len(data.samples),
         "cases": len(data.scored_samples),

@@ -73,7 +73,8 @@ def test_run_has_the_caveat_without_groups_or_a_declaration(tmp_path, keys, may_
     assert (MAY_LEAK in run.out) == (MAY_LEAK in run.page) == may_leak
     model = run.folder / "models/ct-01.safetensors"
     words = ["evaluate", str(model), str(tmp_path / "data"), "--out", str(tmp_path / "e")]
-    assert "48 images of 24 patients" in CliRunner().invoke(app, words).output
+    # The file names suggest pairs, but a guess names no patients.
+    assert "48 images of 24 blocks" in CliRunner().invoke(app, words).output
 
 
 @pytest.mark.slow
