@@ -379,14 +379,15 @@ def test_sealed_file_is_read_again_only_if_its_timestamps_change(
 
 def test_seal_leaves_no_row_or_file_name_in_the_site_folder(tmp_path: Path) -> None:
     bench = Bench(tmp_path, "picture table")
-    scans = [replace(make_scans(k)[0], patient=f"Doe{k}") for k in range(1, 7)]
+    # A short name would occur by chance in the site's random keys.
+    scans = [replace(make_scans(k)[0], patient=f"Mustermann{k}") for k in range(1, 7)]
     bench.load(scans, "sealed")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Site, "secret", SECRET)
-        record_withdrawn_samples(bench.site, "Doe2", ())
+        record_withdrawn_samples(bench.site, "Mustermann2", ())
     assert len(bench.reload().catalogue.samples) == 5
     stored = b"".join(map(Path.read_bytes, list_files(bench.site.folder)))
-    assert b"Doe" not in stored
+    assert b"Mustermann" not in stored
     assert b"/2-a.png" not in stored
 
 
