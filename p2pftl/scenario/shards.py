@@ -37,14 +37,22 @@ def declare_images_as_patients(catalogue: Catalogue) -> Catalogue:
     """Apply `data.one_image_per_patient`. Copies of an image remain one patient.
 
     Raises:
-        DataError: E306 if the images are in blocks, which contradicts the declaration
+        DataError: E306 if the images are in blocks or split groups, which would be counted as
+            patients
     """
+    where = "data.one_image_per_patient"
     if catalogue.group not in ("image", "patient"):
         problem = (
             f"each patient is declared to have one image, but the data have {catalogue.group}s"
         )
-        where = "data.one_image_per_patient"
         raise DataError(codes.PATIENT_IDENTITY, problem, where=where, fix="remove this key")
+    if catalogue.group == "image" and catalogue.has_split_groups:
+        problem = (
+            "each patient is declared to have one image, but images are grouped by their folder"
+            " or by the column split_group"
+        )
+        fix = "remove this key, or name the patients in the column patient"
+        raise DataError(codes.PATIENT_IDENTITY, problem, where=where, fix=fix)
     notes = tuple(note for note in catalogue.notes if NO_PATIENTS_NAMED not in note)
     return replace(catalogue, group="patient", notes=notes)
 

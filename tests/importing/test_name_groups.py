@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.column_aliases import SPLIT_NAMES
 from p2pftl.data.path_names import is_image
 from p2pftl.data.sources.volumes import Volumes
@@ -204,6 +206,16 @@ def test_plan_counts_guessed_groups_as_blocks_and_not_as_images(tmp_path):
     data = build_plan_from_federation(federation).to_plan_info()["data"]
     assert (data["images"], data["patients"], data["group"]) == (96, 24, "block")
     assert 4 * sum(data["tests"]["own"].values()) == data["test"]
+
+
+def test_one_image_per_patient_with_split_groups_is_refused(tmp_path):
+    root = tmp_path / "data"
+    write(root, "{c}/{word} ({z}).png")
+    starter = write_starter_scenario(str(tmp_path / "s"), root, ImportOptions())
+    scenario = load_scenario(starter.path, ["model=compact", "data.one_image_per_patient=true"])
+    with pytest.raises(DataError, match="split_group") as raised:
+        build_federation(scenario).prepare_data(lambda done, total: None)
+    assert raised.value.code == codes.PATIENT_IDENTITY
 
 
 def test_template_that_new_suggests_states_the_guessed_groups_as_patients(tmp_path):
