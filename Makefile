@@ -1,9 +1,10 @@
-# `make run` and `make test` need Python 3.11 to 3.14, git and make: each sets up .venv first.
+# `make run` and `make test` need Python 3.14, git and make: each sets up .venv first.
 # `make run` installs only the package; the developer tools come with `make test` or `make check`.
 VENV := .venv
 BIN := $(VENV)/bin
-# Unless PYTHON is given, an existing environment keeps its Python.
-PYTHON ?= $(shell test -x $(BIN)/python && echo $(BIN)/python || echo python3)
+# Unless PYTHON is given, an existing environment keeps its Python. Otherwise python3.14 comes first,
+# because python3 may be newer than Ray supports.
+PYTHON ?= $(shell for name in $(BIN)/python python3.14; do $$name -c '' 2>/dev/null && echo $$name && exit; done; echo python3)
 GOALS := $(or $(MAKECMDGOALS),setup)
 CHECK_PYTHON := .ci/check_python.py --goals '$(GOALS)'
 READY := $(VENV)/ready
@@ -25,7 +26,7 @@ export OMP_NUM_THREADS ?= 1
 
 setup: $(DEV)
 
-# Every target but `run` installs the extra `data`, which needs a compiler on the newest Python.
+# Every target but `run` installs the extra `data`, which needs a compiler.
 check-python:
 	@$(PYTHON) $(CHECK_PYTHON) --venv $(VENV) $(if $(filter-out run clean check-python,$(GOALS)),--compiler)
 
@@ -62,8 +63,7 @@ test-all: $(VENV)/extras-ready
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not live' $(TESTS)
 
 # Each direct dependency at its lower bound, or at its newest version, in an environment of its own.
-# The onnxscript that fits torch 2.6 cannot write files with protobuf 7.
-test-oldest: RESOLUTION := lowest-direct 'protobuf>=6.33,<7'
+test-oldest: RESOLUTION := lowest-direct
 test-newest: RESOLUTION := highest
 test-oldest test-newest: OTHER = $(VENV)-$(@:test-%=%)
 # Ray starts too slowly without bytecode.

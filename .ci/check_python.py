@@ -9,7 +9,6 @@ f-strings, no variable annotations and no imports that are newer than Python 3.5
 import argparse
 import os
 import platform
-import re
 import shutil
 import subprocess
 import sys
@@ -17,9 +16,7 @@ import sysconfig
 from importlib.util import find_spec
 from pathlib import Path
 
-PROJECT = Path(__file__).parent.parent / "pyproject.toml"
-# highdicom requires pyjpegls, whose wheels end with this version. Later ones compile it.
-LAST_MINOR_WITH_ALL_WHEELS = 13
+VERSION_FILE = Path(__file__).parent.parent / ".python-version"
 PRINT_BUILD = "import sys; print(sys.version)"
 
 
@@ -35,31 +32,24 @@ def main() -> int:
     if chosen.venv:
         problem = problem or check_existing_venv(Path(chosen.venv), command)
     if chosen.compiler:
-        problem = problem or check_compiler(command)
+        problem = problem or check_compiler()
     if problem:
         print(problem, file=sys.stderr)
     return 2 if problem else 0
 
 
-def read_supported_minors() -> range:
-    """Return the supported minor versions of Python 3, from `requires-python`."""
-    found = re.search(r'requires-python = ">=3\.(\d+),<3\.(\d+)"', PROJECT.read_text("utf-8"))
-    assert found
-    return range(int(found.group(1)), int(found.group(2)))
-
-
 def check_version(command: str) -> str:
-    """Return an error if Ray and PyTorch have no build for this Python, else ""."""
-    minors = read_supported_minors()
+    """Return an error if this is not the Python that `.python-version` names, else ""."""
+    required = VERSION_FILE.read_text("utf-8").strip()
     name = platform.python_implementation()
     if sysconfig.get_config_var("Py_GIL_DISABLED"):
         name = "free-threaded " + name
-    if name == "CPython" and sys.version_info[1] in minors:
+    if name == "CPython" and "{}.{}".format(*sys.version_info[:2]) == required:
         return ""
-    problem = "p2pftl needs CPython 3.{} to 3.{}, but {} is {} {}.\n".format(
-        minors[0], minors[-1], sys.executable, name, platform.python_version()
+    problem = "p2pftl needs CPython {}, the newest that Ray supports, but {} is {} {}.\n".format(
+        required, sys.executable, name, platform.python_version()
     )
-    return problem + suggest_python(minors, command)
+    return problem + suggest_python("python" + required, command)
 
 
 def check_venv_module() -> str:
@@ -87,38 +77,29 @@ def check_existing_venv(venv: Path, command: str) -> str:
     ).format(venv, build.split()[0], platform.python_version(), command, sys.executable)
 
 
-def check_compiler(command: str) -> str:
+def check_compiler() -> str:
     """Return an error if pyjpegls must be compiled and the tools are missing, else ""."""
-    minor = sys.version_info[1]
-    if minor <= LAST_MINOR_WITH_ALL_WHEELS or find_spec("jpeg_ls"):
+    # highdicom requires pyjpegls, which has no wheel for this Python.
+    if find_spec("jpeg_ls"):
         return ""
     compiler = os.environ.get("CXX") or sysconfig.get_config_var("CXX") or "g++"
     header = Path(sysconfig.get_path("include"), "Python.h")
     if shutil.which(compiler.split()[0]) and header.exists():
         return ""
-    problem = (
-        "On Python 3.{0}, the package pyjpegls must be compiled, which needs a C++ compiler and\n"
-        "Python's headers. On Debian and Ubuntu: sudo apt install g++ python3.{0}-dev\n"
-        "An earlier Python needs no compiler. "
-    ).format(minor)
-    minors = range(read_supported_minors().start, LAST_MINOR_WITH_ALL_WHEELS + 1)
-    return problem + suggest_python(minors, command)
+    return (
+        "The package pyjpegls must be compiled, which needs a C++ compiler and Python's headers.\n"
+        "On Debian and Ubuntu, run:\n\n    sudo apt install g++ python3.{}-dev\n"
+    ).format(sys.version_info[1])
 
 
-def suggest_python(minors: range, command: str) -> str:
-    """Return advice that ends with the command for one of these versions of Python."""
+def suggest_python(program: str, command: str) -> str:
+    """Return advice that ends with the command for this Python."""
     # The environment exists already if it runs this script, and would be kept.
     lines = "\n\n    make clean\n    " if is_in_venv() else "\n\n    "
-    lines += command + " PYTHON="
-    # The newest version that needs no compiler comes first.
-    ranked = sorted(minors, key=lambda minor: (minor > LAST_MINOR_WITH_ALL_WHEELS, -minor))
-    names = ["python3.{}".format(minor) for minor in ranked]
-    for name in names:
-        if can_start(name):
-            return "This machine has {0}. Run:{1}{0}\n".format(name, lines)
-    return "Install {0}, for example with pyenv, conda or uv. Then run:{1}{0}\n".format(
-        names[0], lines
-    )
+    lines += "{} PYTHON={}\n".format(command, program)
+    if can_start(program):
+        return "This machine has {}. Run:{}".format(program, lines)
+    return "Install {}, for example with pyenv, conda or uv. Then run:{}".format(program, lines)
 
 
 def is_in_venv() -> bool:

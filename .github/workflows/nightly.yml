@@ -14,15 +14,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - {target: test-all, python: "3.11"}
-          - {target: test-oldest, python: "3.11"}
-          - {target: test-newest, python: "3.14"}  # the newest Python that Ray supports
+        target: [test-all, test-oldest, test-newest]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: make ${{ matrix.target }}
   search:  # for rare faults, with many more random cases than the tests have
     runs-on: ubuntu-latest
@@ -30,7 +27,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make simulate SEEDS=5000
       - run: make simulate SEEDS=500 FIRST=700000  # one-way graphs
       - run: make simulate SEEDS=500 FIRST=800000  # a custom exchange

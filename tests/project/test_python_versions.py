@@ -9,7 +9,6 @@ import tomllib
 from pathlib import Path
 
 import pytest
-import yaml
 from packaging.specifiers import SpecifierSet
 
 from tests.support.runs import ROOT
@@ -21,7 +20,8 @@ pytestmark = pytest.mark.skipif(MAKE is None, reason="needs make")
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
     """The files that the Makefile reads before it installs. The installer itself is missing."""
-    for name in ("Makefile", "pyproject.toml", "constraints.txt", ".ci/check_python.py"):
+    names = ("Makefile", "pyproject.toml", "constraints.txt", ".python-version")
+    for name in (*names, ".ci/check_python.py"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / "bin").mkdir()
@@ -59,53 +59,56 @@ def make(clone: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=clone, env=environment, capture_output=True, text=True)
 
 
-@pytest.mark.parametrize("minor", [10, 15])
-def test_unsupported_python_is_refused_with_the_command_for_an_installed_one(
-    clone: Path, minor: int
-) -> None:
+@pytest.mark.parametrize("minor", [13, 15])
+def test_other_default_python_is_passed_over_but_refused_if_stated(clone: Path, minor: int) -> None:
     imitate_python(clone / "bin/python3", minor)
-    imitate_python(clone / "bin/python3.12", 12)
-    imitate_python(clone / "bin/python3.13", 13, "sys.exit(127)")  # inactive in pyenv
+    imitate_python(clone / "bin/python3.14", 14)
+    assert make(clone, "check-python").returncode == 0
+    result = make(clone, "run", "PYTHON=python3")
+    assert result.returncode == 2
+    assert "make run PYTHON=python3.14\n" in result.stderr
+    assert "Install" not in result.stderr
+    assert not (clone / ".venv").exists()
+
+
+def test_machine_without_the_supported_python_is_told_to_install_it(clone: Path) -> None:
+    imitate_python(clone / "bin/python3", 15)
+    imitate_python(clone / "bin/python3.14", 14, "sys.exit(127)")  # inactive in pyenv
     result = make(clone, "run")
     assert result.returncode == 2
-    assert "make run PYTHON=python3.12\n" in result.stderr
+    assert "Install python3.14" in result.stderr
     assert not (clone / ".venv").exists()
-    assert make(clone, "check-python", "PYTHON=python3.12").returncode == 0
 
 
 def test_python_without_ensurepip_is_refused_before_it_leaves_half_an_environment(
     clone: Path,
 ) -> None:
-    imitate_python(clone / "bin/python3", 12, 'sys.modules["ensurepip"] = None')
-    assert "python3.12-venv" in make(clone, "run").stderr
+    imitate_python(clone / "bin/python3", 14, 'sys.modules["ensurepip"] = None')
+    assert "python3.14-venv" in make(clone, "run").stderr
     assert not (clone / ".venv").exists()
 
 
 def test_environment_keeps_its_python_and_another_stated_python_is_refused(clone: Path) -> None:
     imitate_python(clone / "bin/python3", 15)
-    imitate_python(clone / "bin/python3.13", 13)
-    imitate_python(clone / ".venv/bin/python", 12)
+    imitate_python(clone / "bin/python3.14", 14, 'sys.version = "3.14.0 (another build)"')
+    imitate_python(clone / ".venv/bin/python", 14)
     (clone / ".venv/ready").touch()
     assert make(clone, "check-python").returncode == 0
-    result = make(clone, "run", "PYTHON=python3.13")
+    result = make(clone, "run", "PYTHON=python3.14")
     assert result.returncode == 2
     assert "make clean" in result.stderr
 
 
-def test_python_without_wheel_of_pyjpegls_needs_a_compiler_only_for_extras(clone: Path) -> None:
+def test_missing_compiler_is_refused_only_for_extras(clone: Path) -> None:
     imitate_python(clone / "bin/python3", 14, 'import os; os.environ["CXX"] = "missing"')
     assert make(clone, "check-python").returncode == 0
     for goals in ("test", "run test", "demo-hospital"):
-        assert f"make {goals} PYTHON=python3.13\n" in make(clone, *goals.split()).stderr
+        assert "g++ python3.14-dev" in make(clone, *goals.split()).stderr
     assert not (clone / ".venv").exists()
 
 
-def test_ci_workflow_runs_the_oldest_and_the_newest_supported_python() -> None:
-    file = ROOT / ".github/workflows/ci.yml"
-    if not file.exists():
-        pytest.skip("the source distribution has no workflows")
+def test_python_version_file_names_the_only_version_that_the_package_admits() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     versions = (f"3.{minor}" for minor in range(100))
     supported = list(SpecifierSet(project["requires-python"]).filter(versions))
-    matrix = yaml.safe_load(file.read_text())["jobs"]["test"]["strategy"]["matrix"]
-    assert matrix["python"] == [supported[0], supported[-1]]
+    assert supported == (ROOT / ".python-version").read_text().split()
