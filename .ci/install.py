@@ -88,7 +88,7 @@ def install_cpu_build(uv: str, arguments: Sequence[str]) -> bool:
         subprocess.run(
             probe, env=environment, capture_output=True, timeout=PROBE_TIMEOUT, check=True
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return False
     print("installing with PyTorch's CPU build, which is 4 GB smaller (no NVIDIA driver found)")
     print("for the GPUs of other machines: make clean, then make run TORCH=default", flush=True)

@@ -64,7 +64,7 @@ def _list_first_round_ends(log: Path) -> list[float]:
 def _has_finished_first_round(log: Path) -> bool:
     try:
         return len(_list_first_round_ends(log)) == TWINS
-    except (OSError, P2pftlError):  # the run has not written its first events yet
+    except OSError, P2pftlError:  # the run has not written its first events yet
         return False
 
 

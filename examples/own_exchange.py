@@ -90,6 +90,6 @@ class RelaySum(ExchangePolicy):
     def build(self, twin: Twin, round_trip: Callable[[str], float]) -> RelayExchange:
         return RelayExchange(twin)
 
-    def predict_cost(self, graph: "nx.Graph[str]", rounds: int, payload_bytes: int) -> ExchangeCost:
+    def predict_cost(self, graph: nx.Graph[str], rounds: int, payload_bytes: int) -> ExchangeCost:
         messages = 2 * graph.number_of_edges() * rounds
         return ExchangeCost(messages, 0, hops=rounds, description="relayed means")

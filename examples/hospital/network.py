@@ -91,7 +91,7 @@ def send_once(objects: Sequence[Dataset], caller: str, to: Address) -> list[Data
         for number, data in enumerate(objects):
             try:
                 status = association.send_c_store(data).get("Status")
-            except (RuntimeError, ValueError):  # no association, or none for this class
+            except RuntimeError, ValueError:  # no association, or none for this class
                 left.append(data)
                 continue
             if status is None:  # the receiver is gone, and a further request would wait 30 s

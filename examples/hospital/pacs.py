@@ -241,7 +241,7 @@ class OrthancPacs(Pacs):
     def _forward(self, keys: list[str]) -> list[str]:
         try:
             self._call("modalities/node/store", {"Resources": keys, "Synchronous": True})
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             if len(keys) == 1 or not network.is_listening(self.node.port):
                 return keys
             return [key for key in keys if self._forward([key])]  # Orthanc does not say which

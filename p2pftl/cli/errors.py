@@ -86,7 +86,7 @@ class ErrorHandlingGroup(TyperGroup):
         except BrokenPipeError:
             close_stdout()
             raise typer.Exit(1) from None
-        except (typer.Exit, typer.Abort):
+        except typer.Exit, typer.Abort:
             raise
         except find_typer_error() as error:  # a usage error, which typer prints
             error.message = escape_control_characters(error.message)

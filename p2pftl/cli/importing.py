@@ -193,7 +193,7 @@ def print_fault_list(path: Path | None) -> None:
         print_text(f"the faulty files are named in {path}")
 
 
-def _read_options(context: typer.Context) -> "ImportOptions":
+def _read_options(context: typer.Context) -> ImportOptions:
     """Collect the options of the panel "Say what you mean" by their names."""
     from p2pftl.importing.options import ImportOptions
 

@@ -420,7 +420,7 @@ def main() -> None:
         close_stdout()
     try:
         flush_stdout()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         close_stdout()
         code = code or 1
     if code in (129, 130, 143):
@@ -438,7 +438,7 @@ def _load_scenario(
     seed: int | None,
     *,
     can_stop: bool = True,
-) -> "Scenario":
+) -> Scenario:
     """Load a scenario. Unless `can_stop`, a method adds no early stopping."""
     from p2pftl.scenario.load import load_scenario
 
@@ -499,7 +499,7 @@ def _find_run_to_resume(
     return file, out, read_seed(out) if seed is None else seed
 
 
-def _print_policy_files(scenario: "Scenario") -> None:
+def _print_policy_files(scenario: Scenario) -> None:
     """Print the Python files that the scenario and its source task run."""
     from p2pftl.scenario.load import load_source_task
 
@@ -508,6 +508,6 @@ def _print_policy_files(scenario: "Scenario") -> None:
         print_text(f"this scenario runs code from {path} (SHA-256 {sha256[:12]}...)")
 
 
-def _set_twins_per_actor(scenario: "Scenario", workers: int) -> "Scenario":
+def _set_twins_per_actor(scenario: Scenario, workers: int) -> Scenario:
     twins = len(scenario.build_topology().names)
     return replace(scenario, twins_per_actor=-(-twins // workers))

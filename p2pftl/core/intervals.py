@@ -24,7 +24,6 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import NormalDist, fmean, stdev
-from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -38,7 +37,6 @@ _PRIOR_ERRORS = 0.2  # chosen by simulation, for coverage with 10 to 100 patient
 _UNSEEN_PATIENTS = 0.5  # pseudo-count of patients for whom only one of two models is right
 _Z = NormalDist().inv_cdf(0.5 + CONFIDENCE_LEVEL / 2)
 
-Key = TypeVar("Key")
 Floats = npt.NDArray[np.float64]
 Integers = npt.NDArray[np.int64]
 Bools = npt.NDArray[np.bool_]
@@ -212,7 +210,7 @@ def estimate_auroc(
     return Estimate(area, np.asarray(np.bincount(patients, influence), float), fewest, sizes)
 
 
-def estimate_by_jackknife(
+def estimate_by_jackknife[Key](
     measure: Callable[[Bools], Mapping[Key, float]], patients: Integers
 ) -> dict[Key, Estimate | None]:
     """Return an estimate of each score by the delete-a-group jackknife (Kott 2001).

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import mode
-from typing import Literal, TypeVar, get_args
+from typing import Literal, get_args
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
@@ -22,7 +22,6 @@ from p2pftl.data.faults import (
 
 Unit = Literal["lines", "files", "slices", "images", "volumes", "cases"]
 IMPORT_COMMAND = "`p2pftl import SCENARIO.yaml` (at a site, site.yaml)"
-_Result = TypeVar("_Result")
 _SET_ASIDE = "only CT slices of patients are read, not "
 _GRAVE_MARKS = (
     codes.TOO_FEW_CLASSES,
@@ -121,7 +120,7 @@ def make_unnamed_rows_error(where: str) -> DataError:
     return DataError(codes.PATIENT_IDENTITY, problem, where=where, fix=fix)
 
 
-def raise_if_error(result: _Result | DataError) -> _Result:
+def raise_if_error[Result](result: Result | DataError) -> Result:
     """Return `result` unchanged, or raise it if it is a DataError."""
     if isinstance(result, DataError):
         raise result

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import TypeVar
-
-Item = TypeVar("Item")
-Key = TypeVar("Key", bound=Hashable)
 
 
-def group_by(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, list[Item]]:
+def group_by[Item, Key: Hashable](
+    items: Iterable[Item], key: Callable[[Item], Key]
+) -> dict[Key, list[Item]]:
     """Return the items of each key, in their order. The items need not be sorted."""
     groups: dict[Key, list[Item]] = {}
     for item in items:
@@ -18,7 +16,9 @@ def group_by(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, lis
     return groups
 
 
-def collect_values(pairs: Iterable[tuple[Key, Item]]) -> defaultdict[Key, set[Item]]:
+def collect_values[Key: Hashable, Item](
+    pairs: Iterable[tuple[Key, Item]],
+) -> defaultdict[Key, set[Item]]:
     """Return the distinct values of each key in (key, value) pairs. Any other key has none."""
     values = defaultdict(set)
     for key, value in pairs:
@@ -26,12 +26,12 @@ def collect_values(pairs: Iterable[tuple[Key, Item]]) -> defaultdict[Key, set[It
     return values
 
 
-def take_most_common(pairs: Iterable[tuple[Key, Item]]) -> dict[Key, Item]:
+def take_most_common[Key: Hashable, Item](pairs: Iterable[tuple[Key, Item]]) -> dict[Key, Item]:
     """Map each key to the value with which it occurs most often."""
     return dict(pair for pair, _ in reversed(Counter(pairs).most_common()))
 
 
-def sample_evenly(items: Sequence[Item], count: int) -> Sequence[Item]:
+def sample_evenly[Item](items: Sequence[Item], count: int) -> Sequence[Item]:
     """Return at most `count` items, evenly spread."""
     count = min(count, len(items))
     return [items[k * len(items) // count] for k in range(count)]

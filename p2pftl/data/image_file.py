@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO, ClassVar, NamedTuple, TypeVar
+from typing import BinaryIO, ClassVar, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -32,7 +32,6 @@ from p2pftl.data.patients import hash_pixels
 from p2pftl.data.slice_geometry import SliceOrientation, fit_into_square
 from p2pftl.data.stored_scan import Rescanner
 
-_Result = TypeVar("_Result")
 FORMATS = {
     ".png": "PNG",
     ".jpg": "JPEG",
@@ -215,7 +214,7 @@ def _blend_with_black(image: Image.Image) -> Image.Image:
     return image.convert("RGB")
 
 
-def read_image(path: Path, where: str, read: Callable[[Image.Image], _Result]) -> _Result:
+def read_image[Result](path: Path, where: str, read: Callable[[Image.Image], Result]) -> Result:
     """Open an image, and return what `read` makes of it. Pillow's warnings are off meanwhile.
 
     Raises:

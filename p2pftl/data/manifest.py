@@ -347,7 +347,7 @@ def read_json(path: Path, where: str, code: str) -> Any:
         raise DataError(code, f"the JSON file is larger than {JSON_CAP >> 20} MB", where=where)
     try:
         return json.loads(path.read_bytes())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     except OSError as failure:
         problem = translate_os_error(failure, where)

@@ -7,7 +7,7 @@ import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -18,7 +18,6 @@ from p2pftl.core.errors import DataError, P2pftlError
 from p2pftl.data.archives import open_file
 
 Array = npt.NDArray[Any]
-_Result = TypeVar("_Result")
 MEMBER_CAP = 16 * 2**30  # bytes of one array; rows are streamed, never held together
 COUNT_CAP = 5_000_000  # images in one array
 _AGAIN = "download or copy the archive again"
@@ -65,7 +64,7 @@ def read_array(
     return read_npz(path, where, read)
 
 
-def read_npz(path: Path, where: str, read: Callable[[zipfile.ZipFile], _Result]) -> _Result:
+def read_npz[Result](path: Path, where: str, read: Callable[[zipfile.ZipFile], Result]) -> Result:
     """Open an .npz file, and return what `read` makes of it.
 
     Raises:

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class LastResult(Generic[T]):
+class LastResult[T]:
     """A cache that holds the result of the latest computation."""
 
     def __init__(self) -> None:

@@ -26,7 +26,7 @@ import struct
 from collections.abc import Callable, Container, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -37,7 +37,6 @@ from p2pftl.core.params import Vector
 from p2pftl.twin.interfaces import Bytes
 from p2pftl.twin.security.keys import SIGNATURE_BYTES, KeyRing, ParticipantKeys
 
-T = TypeVar("T")
 Key = tuple[str, int]
 """Origin and part of a record."""
 
@@ -119,7 +118,7 @@ class RecordStore:
         self.records: dict[Key, SignedRecord] = {}
         self._results: dict[tuple[tuple[int, ...], Hashable], Any] = {}
 
-    def memoize(self, parts: tuple[int, ...], key: Hashable, compute: Callable[[], T]) -> T:
+    def memoize[T](self, parts: tuple[int, ...], key: Hashable, compute: Callable[[], T]) -> T:
         """Return `compute()`, which is kept under `key` until a record of one of `parts` changes.
 
         A twin examines its records after every message, but most messages change only one part.

@@ -102,7 +102,7 @@ def _read_hashes(site: Site, terms: Terms) -> set[str]:
         return set()
     try:
         return set(json.loads(file.read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         problem = "the record of an experiment's data cannot be read"
         fix = "restore it from a backup, or remove it"
         raise UsageError(codes.INVALID_SITE, problem, where=str(file), fix=fix) from None

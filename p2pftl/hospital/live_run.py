@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
@@ -48,8 +47,6 @@ from p2pftl.topology.graph import CLOUD
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
 class ParticipantHosts:
@@ -78,7 +75,7 @@ class ParticipantHosts:
         host = self.by_name[name]
         lock = threading.Lock()
 
-        def run(function: Callable[[], T]) -> T:
+        def run[T](function: Callable[[], T]) -> T:
             with lock:
                 try:
                     result: T = asyncio.run(host.call(Host.run, files, function))

@@ -76,7 +76,7 @@ class DiskStore:
                 if any(key in wanted and key not in found for key in self._list_keys(file)):
                     rows = zip(self._index[file], _read_features(file), strict=True)
                     found |= {key: row for key, row in rows if key in wanted}
-            except (OSError, SafetensorError, ValueError):
+            except OSError, SafetensorError, ValueError:
                 self._index.pop(file, None)
                 with suppress(OSError):
                     file.unlink()

@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from xxhash import xxh3_128_digest
@@ -26,7 +26,6 @@ from p2pftl.core.utils.state_codec import pack_state, unpack_state
 if TYPE_CHECKING:
     from torch import Tensor
 
-T = TypeVar("T")
 
 MAX_BYTES = 32_000_000  # for each process, in memory and again on disk
 FILE_BYTES = 4096  # the least that a file takes on disk
@@ -49,7 +48,7 @@ class ResultCache:
         """Register a cohort under a name that means the same data in every process."""
         self._test_sets[name] = cohort
 
-    def test_once(
+    def test_once[T](
         self, kind: Hashable, vector: Vector, cohort: object, compute: Callable[[], T]
     ) -> T:
         """Return `compute()`, or the stored result of the same model on a registered cohort.

@@ -95,7 +95,7 @@ def _read_edge_list(path: str) -> Iterator[Edge]:
             if not (text := line.decode("utf-8-sig").partition("#")[0].strip()):
                 continue
             ((source, target, attributes),) = nx.parse_edgelist([text]).edges(data=True)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             problem = "the line is not an edge"
             fix = "write `a b` or `a b {'latency': 0.2}`, in UTF-8"
             raise TopologyError(codes.INVALID_GRAPHML, problem, where=where, fix=fix) from None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import networkx as nx
 import numpy as np
@@ -21,7 +21,7 @@ from p2pftl.core.events.facts import TopologyInfo
 from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd, Mixing
 
 if TYPE_CHECKING:
-    Graph: TypeAlias = nx.Graph[str]
+    type Graph = nx.Graph[str]
 
 MixingMatrix = npt.NDArray[np.float64]
 

@@ -16,7 +16,7 @@ import secrets
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from pydantic import ValidationError
 
@@ -73,7 +73,6 @@ from p2pftl.scenario.source_task import find_source_conflicts, prepare_source_sc
 
 __all__ = ["load_kernels", "load_scenario", "load_source_task"]
 
-T = TypeVar("T")
 
 BASE = ""  # stands for the scenario itself among the names of its variants
 MAX_VARIANTS = 1000
@@ -367,7 +366,7 @@ def load_device_section(path: Path) -> DeviceSection | None:
     return _parse_part(_DeviceFile, read_document(path)).device
 
 
-def _parse_part(form: type[T], document: Document) -> T:
+def _parse_part[T](form: type[T], document: Document) -> T:
     """Validate those keys of a document that are fields of the dataclass `form`."""
     value = {key: document.value[key] for key in list_allowed_keys(form) if key in document.value}
     try:

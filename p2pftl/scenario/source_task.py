@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.networks.pretrained.hub import LOCAL_OWNER
 
 MEAN_MODEL = "mean"
-S = TypeVar("S", bound=Any)  # a `Scenario`, whose module imports this one
 
 
 @dataclass(frozen=True)
@@ -36,7 +35,7 @@ class SourceTask:
     folder: str | None = None
 
 
-def prepare_source_scenario(source: S, target: Any) -> S:
+def prepare_source_scenario[S: Any](source: S, target: Any) -> S:
     """Configure the scenario `source` to run as the pretraining stage of `target`.
 
     The source task runs without baselines or variants, and saves all models. Its seed

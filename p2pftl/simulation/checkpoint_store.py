@@ -120,7 +120,7 @@ class CheckpointStore:
             return
         try:
             steps = int(file.read_text(encoding="ascii"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             problem = "the record of the spent privacy budget cannot be read"
             fix = "restore the file, or start a new run"
             raise CheckpointError(

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from p2pftl.core.params import Vector
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.event_queue import StepResult
 from p2pftl.simulation.worker import ModelQuery, ParticipantBuilder
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -64,7 +62,7 @@ class ModelSource(Protocol):
         """
         ...
 
-    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+    def query_models[T](self, name: str, query: ModelQuery[T]) -> list[T]:
         """Run `query` on a finished twin's models in its process, and return the results."""
         ...
 
@@ -72,7 +70,7 @@ class ModelSource(Protocol):
 class TorchProcessRunner(Protocol):
     """A callable that runs a function in a process with PyTorch loaded."""
 
-    def __call__(self, function: Callable[[], T], /) -> T: ...
+    def __call__[T](self, function: Callable[[], T], /) -> T: ...
 
 
 class Executor(ModelSource, Protocol):
@@ -81,7 +79,7 @@ class Executor(ModelSource, Protocol):
     The steps of one participant stay in order; everything else may be reordered.
     """
 
-    def run_with_torch(self, function: Callable[[], T]) -> T:
+    def run_with_torch[T](self, function: Callable[[], T]) -> T:
         """Call `function` in a process that already needs PyTorch, and return its result.
 
         Exceptions of `function` are raised here.

@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pftl.core.params import Vector
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.event_queue import StepResult
-from p2pftl.simulation.interfaces import Executor, ExecutorReport, T
+from p2pftl.simulation.interfaces import Executor, ExecutorReport
 from p2pftl.simulation.worker import ModelQuery, ParticipantBuilder
 
 
@@ -40,7 +40,7 @@ class InterruptibleExecutor:
             self.check_alive()
             raise
 
-    def run_with_torch(self, function: Callable[[], T]) -> T:
+    def run_with_torch[T](self, function: Callable[[], T]) -> T:
         with self._blocking_call():
             return self.executor.run_with_torch(function)
 
@@ -89,7 +89,7 @@ class InterruptibleExecutor:
         with self._blocking_call():
             return self.executor.best_vector(name)
 
-    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+    def query_models[T](self, name: str, query: ModelQuery[T]) -> list[T]:
         with self._blocking_call():
             return self.executor.query_models(name, query)
 

@@ -12,7 +12,7 @@ import numpy as np
 from p2pftl.core.params import Vector
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.event_queue import MessageInTransit, StepResult
-from p2pftl.simulation.interfaces import ExecutorReport, MessageDelivered, ParticipantAdvanced, T
+from p2pftl.simulation.interfaces import ExecutorReport, MessageDelivered, ParticipantAdvanced
 from p2pftl.simulation.worker import ModelQuery, ParticipantBuilder, Worker
 
 
@@ -36,7 +36,7 @@ class LocalExecutor:
         self._in_flight: list[MessageInTransit] = []
         self._lost: list[MessageDelivered] = []
 
-    def run_with_torch(self, function: Callable[[], T]) -> T:
+    def run_with_torch[T](self, function: Callable[[], T]) -> T:
         return function()
 
     def start_participants(
@@ -122,7 +122,7 @@ class LocalExecutor:
     def best_vector(self, name: str) -> Vector | None:
         return self.worker.best_vector(name)
 
-    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+    def query_models[T](self, name: str, query: ModelQuery[T]) -> list[T]:
         return self.worker.query_models(name, query)
 
     def check_alive(self) -> None:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, P2pftlError, explain_out_of_memory
@@ -56,11 +56,8 @@ def split_private_keys(
     return replace(cast(Any, build), keys=replace(store, private={})), store.private
 
 
-T = TypeVar("T")
-
-
 @dataclass(frozen=True)
-class ModelQuery(Generic[T]):
+class ModelQuery[T]:
     """A function to evaluate on a twin's models, inside the twin's process.
 
     Attributes:
@@ -316,7 +313,7 @@ class Worker:
         """Return the parameters of a twin's best model, None if it has none."""
         return self._get_twin(name).best_vector
 
-    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+    def query_models[T](self, name: str, query: ModelQuery[T]) -> list[T]:
         """Evaluate `query` on the twin's final and best models."""
         return query_twin_models(self._get_twin(name), query)
 
@@ -327,7 +324,7 @@ class Worker:
         return twin
 
 
-def query_twin_models(twin: Twin, query: ModelQuery[T]) -> list[T]:
+def query_twin_models[T](twin: Twin, query: ModelQuery[T]) -> list[T]:
     """Evaluate `query` on a twin's final model and, if requested and available, its best."""
     last = twin.scored_model.vector
     best = twin.best_vector if query.with_best else None

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import MISSING, dataclass, field, fields, replace
-from typing import Annotated, Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar
 
 from annotated_types import Ge, Gt, Interval, Len
 
@@ -25,7 +25,6 @@ from p2pftl.topology.incidents import (
     format_period,
 )
 
-DeviceIncidentT = TypeVar("DeviceIncidentT", bound="DeviceIncident")
 OptionalStart = Annotated[float, Ge(0)] | None
 OptionalEnd = Annotated[float, Gt(0)] | None
 Hours = Annotated[float, Interval(ge=0, le=10_000)]
@@ -86,7 +85,9 @@ class DeviceIncident(Incident):
             if item.name not in TIME_FIELDS
         }
 
-    def to_seconds(self: DeviceIncidentT, day_s: float) -> DeviceIncidentT:
+    def to_seconds[DeviceIncidentT: DeviceIncident](
+        self: DeviceIncidentT, day_s: float
+    ) -> DeviceIncidentT:
         """Return the incident with its times in virtual seconds.
 
         Args:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate
 from types import MappingProxyType
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import networkx as nx
 
@@ -20,7 +20,7 @@ from p2pftl.core.errors import ScenarioError, TopologyError
 from p2pftl.core.plugins.requirements import Component
 from p2pftl.topology.links import LinkOverride
 
-Graph: TypeAlias = "nx.Graph[str]"
+type Graph = nx.Graph[str]
 Pair = tuple[str, str]
 
 CLOUD = "cloud"

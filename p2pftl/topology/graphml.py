@@ -34,7 +34,7 @@ def read_graphml(path: str, *, disconnected: bool = False) -> Topology:
     data = read_topology_file(path)
     try:
         root = fromstring(data)
-    except (ParseError, ValueError, LookupError):
+    except ParseError, ValueError, LookupError:
         problem = "the GraphML file is not well-formed XML"
         fix = "save it as GraphML again"
         raise TopologyError(codes.INVALID_GRAPHML, problem, where=path, fix=fix) from None
@@ -87,7 +87,7 @@ def read_topology_file(path: str) -> bytes:
 def _list_siblings(path: Path) -> list[str]:
     try:
         return [item.name for item in path.parent.iterdir()]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Set
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from p2pftl.scanner.qa.health import build_shared_status
 from p2pftl.scanner.state.device_state import DeviceState
@@ -18,7 +17,6 @@ from p2pftl.twin.interfaces import DeviceStatus
 from p2pftl.twin.transport.messages import MAX_FINGERPRINT_VALUE
 
 OUT_OF_SERVICE = ("quarantined", "maintenance", "verifying", "offline", "retired")
-Key = TypeVar("Key")
 
 
 @dataclass(frozen=True)
@@ -90,7 +88,7 @@ def describe_scanner(state: DeviceState) -> ScannerStatus:
 
 
 @dataclass
-class SharedStudies(Generic[Key]):
+class SharedStudies[Key]:
     """The studies of a twin that its peers may have learnt from.
 
     Attributes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any, ClassVar, Generic, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -16,10 +16,8 @@ from p2pftl.twin.io import Receipt
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader
 
-State = TypeVar("State")
 
-
-class Exchange(ABC, Generic[State]):
+class Exchange[State](ABC):
     """Base class of the protocols by which a twin sends its model and aggregates others.
 
     An exchange need not know about absence. `share` is called only if the twin has a current model
@@ -112,7 +110,7 @@ class Exchange(ABC, Generic[State]):
         return True
 
 
-class ScannerLink(Protocol[State]):
+class ScannerLink[State](Protocol):
     """Interface to a twin's simulated or real scanner and the studies acquired so far."""
 
     @property

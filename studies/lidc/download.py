@@ -45,7 +45,7 @@ def check_connection(address: str) -> None:
         urlopen(Request(address, method="HEAD"), timeout=20).close()
     except HTTPError as answer:  # any status shows that the server is there
         answer.close()
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         problem = "the Imaging Data Commons cannot be reached"
         fix = "connect to the internet or set HTTPS_PROXY; the same command continues"
         raise UsageError(codes.DATA_NOT_FOUND, problem, where=address, fix=fix) from None

@@ -20,7 +20,6 @@ from p2pftl.simulation.interfaces import (
     MessageDelivered,
     ParticipantAdvanced,
     ParticipantsDied,
-    T,
 )
 from p2pftl.simulation.worker import AdvanceOrder, ModelQuery, ParticipantBuilder, Worker
 from tests.fault_simulator.violation import InvariantViolation
@@ -119,7 +118,7 @@ class SimulatedProcesses:
         self._reports: list[ExecutorReport] = []
         self._actions = 0
 
-    def run_with_torch(self, function: Callable[[], T]) -> T:
+    def run_with_torch[T](self, function: Callable[[], T]) -> T:
         return function()
 
     def start_participants(
@@ -191,7 +190,7 @@ class SimulatedProcesses:
     def best_vector(self, name: str) -> Vector | None:
         return self._homes[name].worker.best_vector(name)
 
-    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+    def query_models[T](self, name: str, query: ModelQuery[T]) -> list[T]:
         return self._homes[name].worker.query_models(name, query)
 
     def check_alive(self) -> None:

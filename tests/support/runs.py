@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 import yaml
@@ -27,7 +27,6 @@ from p2pftl.simulation import processes
 from tests.support.cli.app import app
 from tests.support.waiting import PATIENCE
 
-E = TypeVar("E", bound=Event)
 ROOT = Path(__file__).parents[2]
 COMMAND = [sys.executable, str(ROOT / "cli.py")]
 EXIT_SECONDS = 30.0  # for killed processes to disappear, and their pipes to close
@@ -104,7 +103,7 @@ class CliResult:
     def events(self) -> list[Event]:
         return [event for _, event in event_log.read_events(self.folder / event_log.EVENTS_FILE)]
 
-    def of(self, kind: type[E], twin: str | None = None) -> list[E]:
+    def of[E: Event](self, kind: type[E], twin: str | None = None) -> list[E]:
         return [
             event
             for event in self.events()

@@ -108,7 +108,7 @@ def pytest_timeout_cancel_timer(item: pytest.Item) -> bool:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     """Give the teardown a limit of its own, because a failure has cancelled the first one."""
     if watchdog := item.stash.get(_WATCHDOG, None):
         watchdog.cancel()

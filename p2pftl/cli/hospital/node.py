@@ -78,7 +78,7 @@ def run_node(
     return _restart_process(environment | {RESTARTED: "1"}, remaining_time())
 
 
-def _check_and_offer_seal(admission: "AdmittedSite", quiet: bool) -> None:
+def _check_and_offer_seal(admission: AdmittedSite, quiet: bool) -> None:
     """Check the site before an experiment's first start, and ask for a seal that is missing."""
     from p2pftl.hospital.consortium.experiments import SiteExperiment
     from p2pftl.hospital.ledger.ledger_file import detect_restore
@@ -101,7 +101,7 @@ def _check_and_offer_seal(admission: "AdmittedSite", quiet: bool) -> None:
 
 
 @track_activity("checking this site")
-def _print_checks(admission: "AdmittedSite", quiet: bool) -> None:
+def _print_checks(admission: AdmittedSite, quiet: bool) -> None:
     """Print the results of the checks. A peer or PACS that is down must not keep a node down."""
     from p2pftl.hospital.preflight import check_site
 

@@ -49,7 +49,7 @@ def seal(
     return 0
 
 
-def offer_seal(target: "SiteExperiment") -> None:
+def offer_seal(target: SiteExperiment) -> None:
     """Show a cohort that can be sealed now, and seal it if the operator types yes."""
     try:
         shown = _show_cohort(target, continuous=False, same_patients=False)
@@ -64,8 +64,8 @@ def offer_seal(target: "SiteExperiment") -> None:
 
 
 def _show_cohort(
-    target: "SiteExperiment", *, continuous: bool, same_patients: bool
-) -> "CohortSealPreview":
+    target: SiteExperiment, *, continuous: bool, same_patients: bool
+) -> CohortSealPreview:
     """Print a cohort and its cost, and return the seal for exactly these patients."""
     from p2pftl.hospital.consortium.sealing import preview_cohort_to_seal
 
@@ -78,7 +78,7 @@ def _show_cohort(
     return preview
 
 
-def _record_seal(target: "SiteExperiment", shown: "CohortSealPreview") -> None:
+def _record_seal(target: SiteExperiment, shown: CohortSealPreview) -> None:
     from p2pftl.hospital.membership.decisions import DecisionStore
 
     name = target.terms.name

@@ -461,7 +461,7 @@ def federate(
 
 
 def _write_federation(
-    site: "Site",
+    site: Site,
     files: Sequence[Path],
     settings: Sequence[str],
     days: int,
@@ -530,7 +530,7 @@ def _check_federation_output(out: Path, after: Path | None, force: bool) -> None
         )
 
 
-def _update_members(site: "Site", path: Path, add: Sequence[Path], remove: Sequence[str]) -> None:
+def _update_members(site: Site, path: Path, add: Sequence[Path], remove: Sequence[str]) -> None:
     """Add or remove site cards in a federation file, and print the next steps."""
     from p2pftl.hospital.membership.cards import read_card
     from p2pftl.hospital.membership.consent import find_current_federation_file
@@ -558,7 +558,7 @@ def _update_members(site: "Site", path: Path, add: Sequence[Path], remove: Seque
         print_text("this site's node distributes the new member list")
 
 
-def _close_roster(site: "Site", path: Path, *, asks: bool) -> None:
+def _close_roster(site: Site, path: Path, *, asks: bool) -> None:
     from p2pftl.hospital.consortium.roster import close_roster, preview_roster_closing
     from p2pftl.hospital.membership.consent import find_current_federation_file
     from p2pftl.hospital.membership.federation_file import read_federation
@@ -575,7 +575,7 @@ def _close_roster(site: "Site", path: Path, *, asks: bool) -> None:
     print_text("this site's node tells the others")
 
 
-def _prolong(site: "Site", path: Path, days: int) -> None:
+def _prolong(site: Site, path: Path, days: int) -> None:
     from p2pftl.hospital.consortium.prolongation import propose_later_end_date
     from p2pftl.hospital.membership.federation_file import read_federation
 
@@ -586,7 +586,7 @@ def _prolong(site: "Site", path: Path, days: int) -> None:
     print_text(APPROVE_NEXT)
 
 
-def needs_seal(admission: "AdmittedSite") -> bool:
+def needs_seal(admission: AdmittedSite) -> bool:
     """Return whether a site's twins wait for the operator to seal their cohort."""
     is_private = admission.file.terms.outline.has_private_statistics
     has_twins = bool(admission.site.config.twins)
@@ -598,7 +598,7 @@ def is_federation_file(file: Path) -> bool:
     return file.suffix == ".federation"
 
 
-def admit_site(file: Path, folder: Path, accept: str | None) -> "AdmittedSite":
+def admit_site(file: Path, folder: Path, accept: str | None) -> AdmittedSite:
     """Admit a site to a federation, or to the latest follow-up experiment that it approved."""
     from p2pftl.hospital.admission import validate_and_ask_consent
     from p2pftl.hospital.membership.consent import check_fingerprint, find_current_federation_file
@@ -665,7 +665,7 @@ def _parse_twins(
     return twins
 
 
-def _write_card(site: "Site") -> None:
+def _write_card(site: Site) -> None:
     from p2pftl.core.utils.atomic_write import write_atomically
     from p2pftl.hospital.membership.cards import CARD_SUFFIX
 
@@ -682,7 +682,7 @@ def _write_card(site: "Site") -> None:
     print_text(f"card {made.fingerprint}")
 
 
-def find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentStore"]:
+def find_federation(folder: Path, file: Path | None) -> tuple[Site, ConsentStore]:
     """Open a site and its consent record for the federation in `file`, or the newest one."""
     from p2pftl.hospital.membership.consent import ConsentStore, list_consents
     from p2pftl.hospital.membership.federation_file import read_federation
@@ -700,7 +700,7 @@ def find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentSt
     return replace(site, experiment=consents[-1].terms.experiment_key), consents[-1]
 
 
-def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
+def _print_network(view: NetworkView, own: str, rounds: int) -> None:
     """Print a status table with one row per twin, followed by any problems and notices."""
     from p2pftl.hospital.membership.cards import format_new_card_notice
     from p2pftl.reporting.results.formatting import format_bytes, format_seconds
@@ -750,7 +750,7 @@ def _print_rows(
     print_table(Table(headings, lines), stderr=stderr)
 
 
-def print_table(table: "Table", *, stderr: bool = False) -> None:
+def print_table(table: Table, *, stderr: bool = False) -> None:
     from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
 
     console = TerminalConsole(stderr=stderr)

@@ -29,7 +29,7 @@ from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_loader
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, describe_os_error, suggest_name
@@ -45,8 +45,6 @@ from p2pftl.core.plugins.project_modules import (
 from p2pftl.core.plugins.trust import check_python_file
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.optional import suggest_install
-
-T = TypeVar("T")
 
 CODE_FOLDER = "code"
 """Folder beside a resolved scenario with copies of the policy files that it names."""
@@ -220,12 +218,12 @@ def find_policy_files(value: object) -> frozenset[PolicyFile]:
     return frozenset([file] if file else []).union(*map(find_policy_files, parts))
 
 
-def attach_policy_files(function: Callable[[], T], value: object) -> Callable[[], T]:
+def attach_policy_files[T](function: Callable[[], T], value: object) -> Callable[[], T]:
     """Wrap a function so that unpickling it first imports the policy files that `value` needs."""
     return partial(_call_after_import, find_policy_files(value), function)
 
 
-def _call_after_import(files: frozenset[PolicyFile], function: Callable[[], T]) -> T:
+def _call_after_import[T](files: frozenset[PolicyFile], function: Callable[[], T]) -> T:
     return function()
 
 

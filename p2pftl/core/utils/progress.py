@@ -12,11 +12,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TypeVar
 
 from p2pftl.core.utils.terminal_text import format_wall_time
-
-Item = TypeVar("Item")
 
 MIN_ACTIVITY_SECONDS = 1.0  # shorter activities would flicker
 STALL_SECONDS = 60.0  # of a user's function without a new batch
@@ -113,7 +110,7 @@ def track_activity(title: str, *, is_watched: bool = False) -> Iterator[Activity
         _activities.remove(activity)
 
 
-def track_items(title: str, items: Collection[Item]) -> Iterator[Item]:
+def track_items[Item](title: str, items: Collection[Item]) -> Iterator[Item]:
     """Yield the items, and report the progress of the loop over them."""
     with track_activity(title) as activity:
         for done, item in enumerate(items):

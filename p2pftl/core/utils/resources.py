@@ -80,7 +80,7 @@ def list_gpus() -> list[Gpu]:
         table = subprocess.check_output(
             GPU_QUERY, text=True, stderr=subprocess.DEVNULL, timeout=GPU_QUERY_TIMEOUT
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return []
     rows = re.findall(r"^(\d+), (\S+), (.+)$", table, re.MULTILINE)
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(index for index, _, _ in rows))

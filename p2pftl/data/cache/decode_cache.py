@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from importlib import metadata
 from pathlib import Path
-from typing import Any, ClassVar, Generic, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -64,12 +64,8 @@ class DecodableItem(Protocol):
         ...
 
 
-Item = TypeVar("Item", bound=DecodableItem)
-Facts = TypeVar("Facts")
-
-
 @dataclass(frozen=True)
-class DecodedItem(Generic[Facts]):
+class DecodedItem[Facts]:
     """The metadata and arrays that a decoder extracted from one file or volume.
 
     Attributes:
@@ -81,7 +77,7 @@ class DecodedItem(Generic[Facts]):
     arrays: Mapping[str, Array] = field(default_factory=dict)
 
 
-class Decoder(ABC, Generic[Item, Facts]):
+class Decoder[Item: DecodableItem, Facts](ABC):
     """Base class of file decoders whose results are cached.
 
     A decoder is a frozen dataclass. Its repr() is part of the cache key, so it must show all
@@ -122,7 +118,7 @@ class Decoder(ABC, Generic[Item, Facts]):
         return 0
 
 
-class PixelDecoder(Decoder[Item, Facts]):
+class PixelDecoder[Item: DecodableItem, Facts](Decoder[Item, Facts]):
     """Base of the decoders that can rescan CT images before they resample them."""
 
     @abstractmethod
@@ -144,7 +140,7 @@ class ListedFile:
     row: ManifestRow | None = None
 
 
-class FileDecoder(Decoder[ListedFile, Facts]):
+class FileDecoder[Facts](Decoder[ListedFile, Facts]):
     """Base of decoders that read one file at a time."""
 
     def list_files(self, item: ListedFile) -> Sequence[Path]:
@@ -169,7 +165,7 @@ class DecodeCache:
         """Return whether a file may be listed and decoded."""
         return self.visible_files is None or os.path.abspath(file) in self.visible_files
 
-    def decode_and_index(
+    def decode_and_index[Item: DecodableItem, Facts](
         self, decoder: Decoder[Item, Facts], items: Sequence[Item]
     ) -> list[Facts | DataError]:
         """Decode and cache any new files, and return each item's metadata or decoding error.
@@ -203,7 +199,7 @@ class DecodeCache:
                 results[row] = result
         return results
 
-    def load(
+    def load[Item: DecodableItem, Facts](
         self, decoder: Decoder[Item, Facts], items: Sequence[Item]
     ) -> Iterator[DecodedItem[Facts]]:
         """Yield each decoded item, decoding again if its entry is missing, stale or damaged.
@@ -222,13 +218,15 @@ class DecodeCache:
                 stored = store.read_entry(slot)  # read back, to memory-map large arrays
             yield stored or decoded
 
-    def find(self, decoder: Decoder[Item, Facts], item: Item) -> DecodedItem[Facts] | None:
+    def find[Item: DecodableItem, Facts](
+        self, decoder: Decoder[Item, Facts], item: Item
+    ) -> DecodedItem[Facts] | None:
         """Return a decoded item if the cache has a valid entry with arrays, without decoding."""
         store = _EntryStore(self, decoder)
         stored = store.read_entry(store.get_entry_path(item))
         return stored if stored and stored.arrays else None
 
-    def load_or_rescan(
+    def load_or_rescan[Item: DecodableItem, Facts](
         self,
         decoder: PixelDecoder[Item, Facts],
         items: Sequence[Item],
@@ -312,7 +310,7 @@ _MISSING: Any = object()
 
 
 @dataclass(frozen=True, slots=True)
-class _Slot(Generic[Item]):
+class _Slot[Item: DecodableItem]:
     """An item to decode, with the hashes that locate its cache entry and detect changes.
 
     Attributes:
@@ -325,7 +323,7 @@ class _Slot(Generic[Item]):
     stamp: str
 
 
-class _EntryStore(Generic[Item, Facts]):
+class _EntryStore[Item: DecodableItem, Facts]:
     """The cache entries of one decoder for one data set."""
 
     def __init__(self, cache: DecodeCache, decoder: Decoder[Item, Facts]) -> None:

@@ -21,7 +21,7 @@ from itertools import islice
 from multiprocessing.connection import Connection, Pipe
 from operator import call
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -32,9 +32,6 @@ from p2pftl.core.utils.resources import (
     reduce_garbage_collection,
 )
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-
 BATCHES_AHEAD = 2  # queued per worker, so that no worker idles while the caller uses a result
 WORKER_BYTES = 200 * 2**20  # of a worker that has imported the imaging libraries
 _ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
@@ -43,7 +40,7 @@ _ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM
 _KEEP_MEMORY = {"MALLOC_TRIM_THRESHOLD_": str(64 << 20), "MALLOC_MMAP_THRESHOLD_": str(16 << 20)}
 
 
-def map_in_processes(
+def map_in_processes[Item, Result](
     function: Callable[[Item], Result], items: Sequence[Item], batch: int = 1, item_bytes: int = 0
 ) -> Generator[Result]:
     """Apply `function` to each item in worker processes, and yield the results in order.
@@ -117,13 +114,13 @@ class _Worker:
                 start_new_session=True,  # Ctrl-C reaches only the parent, which ends this process
             )
 
-    def call_in_worker(
+    def call_in_worker[Item, Result](
         self, function: Callable[[Item], Result], items: Sequence[Item]
     ) -> list[Result]:
         try:
             self.connection.send((function, items))
             reply: list[Result] | Exception = self.connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self.process.kill()
             problem = f"a worker process ended with exit code {self.process.wait()}"
             fix = "free some memory and run again"

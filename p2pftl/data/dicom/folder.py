@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from operator import attrgetter
 from pathlib import Path
-from typing import ClassVar, Literal, TypeVar
+from typing import ClassVar, Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
@@ -288,9 +288,6 @@ class FolderReader:
             )
 
 
-_Reader = TypeVar("_Reader", bound=FolderReader)
-
-
 @dataclass(frozen=True, kw_only=True)
 class DicomSource(SiteSource):
     """Base of the data sources that read DICOM files.
@@ -340,7 +337,7 @@ class DicomSource(SiteSource):
         frames = {file: entry.facts for file, entry in zip(files, decoded, strict=True)}
         return [frames[sample.file][sample.index] for sample in samples]
 
-    def _make_reader(self, kind: type[_Reader]) -> _Reader:
+    def _make_reader[Reader: FolderReader](self, kind: type[Reader]) -> Reader:
         choice = self.series or SeriesChoice()
         return kind(self.broken, self.assume_hu, self.kernels, self.open_cache(), choice)
 

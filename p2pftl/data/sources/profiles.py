@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import numpy as np
 from annotated_types import Interval, Len, MaxLen
@@ -33,7 +33,6 @@ SAMPLED_IMAGES = 3
 SAMPLED_SIDE = 64
 PROFILED_TWINS = 24
 
-Item = TypeVar("Item")
 # These limits validate the profiles received from other sites.
 _Patients = Annotated[int, Interval(ge=0, le=10**9)]
 Counts = Annotated[dict[Annotated[str, MaxLen(MAX_NAME_LENGTH)], _Patients], MaxLen(MAX_NAMES)]
@@ -149,7 +148,7 @@ def _count(patients: Iterable[Sequence[str]]) -> dict[str, int]:
     return dict(sorted(counts.most_common(MAX_NAMES)))
 
 
-def _sample_evenly(items: Sequence[Item], count: int) -> list[Item]:
+def _sample_evenly[Item](items: Sequence[Item], count: int) -> list[Item]:
     """Return up to `count` evenly spaced items."""
     count = min(count, len(items))
     return [items[(2 * k + 1) * len(items) // (2 * count)] for k in range(count)]

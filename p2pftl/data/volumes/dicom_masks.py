@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -27,8 +26,6 @@ from p2pftl.data.volumes.mask_choice import MaskAnnotation, MaskSelector
 from p2pftl.data.volumes.nifti import SIDE_CAP, require_volume_readers
 from p2pftl.data.volumes.regions import Mask, Region, intersect_boxes, join_boxes, measure_box
 from p2pftl.data.volumes.structures import FoundStructures
-
-SegmentationT = TypeVar("SegmentationT", bound=Dataset)
 
 TOLERANCE = 0.1  # allowed misalignment of a contour or frame, in voxels
 XOR = "CLOSEDPLANAR_XOR"
@@ -147,7 +144,9 @@ def read_segments(
 
 
 @contextmanager
-def closing_segmentation(segmentation: SegmentationT) -> Iterator[SegmentationT]:
+def closing_segmentation[SegmentationT: Dataset](
+    segmentation: SegmentationT,
+) -> Iterator[SegmentationT]:
     """Close the database of a highdicom `Segmentation` at the end of the `with` block.
 
     highdicom indexes the frames in an SQLite database, and has no method that closes it. Since

@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
-from p2pftl.data.cache.decode_cache import Facts, PixelDecoder
+from p2pftl.data.cache.decode_cache import PixelDecoder
 from p2pftl.data.cohort import Window
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
@@ -94,7 +94,7 @@ class VolumeFiles:
             return headers[frame]
 
 
-class VolumeDecoder(PixelDecoder[VolumeFiles, Facts]):
+class VolumeDecoder[Facts](PixelDecoder[VolumeFiles, Facts]):
     """Base of decoders that read a volume and its masks."""
 
     task: ClassVar[str] = "volumes"

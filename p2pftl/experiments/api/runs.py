@@ -41,7 +41,7 @@ def open(path: PathOrText) -> Run:
     folder = Path(path).expanduser().absolute()
     try:
         content = (folder / SUMMARY_FILE).read_bytes()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         fix = "give the folder of a run that has ended or was interrupted"
         raise CheckpointError(
             codes.RUN_NOT_FOUND, f"the folder has no {SUMMARY_FILE}", where=str(path), fix=fix
@@ -49,7 +49,7 @@ def open(path: PathOrText) -> Run:
     try:
         opened = Run(folder, json.loads(content))
         _tabulate_scores(opened.summary)  # fails now if a field that `Run` needs is missing
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         problem = f"{SUMMARY_FILE} is damaged, or was not written by a p2pftl run"
         fix = "give the folder of a run; p2pftl run --resume FOLDER writes its summary again"
         raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(path), fix=fix) from None

@@ -150,7 +150,7 @@ def _load_vector(task: Learner, file: Path) -> Vector:
     initial = layout.unflatten(task.initial_parameters())
     try:
         saved = load_file(file)
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         saved = {}
     known = saved.keys() & initial.keys()
     if not known or any(np.atleast_1d(saved[name]).shape != initial[name].shape for name in known):

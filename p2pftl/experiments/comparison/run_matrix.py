@@ -126,7 +126,7 @@ class RunSpec:
             return None
         try:
             content = json.loads((self.folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         # A degraded run is a result too: with the same seed it would end the same way.
         if isinstance(content, dict) and content.get("status") in ("done", "degraded"):
@@ -149,7 +149,7 @@ class RunSpec:
         """Whether the scenario saved in the run folder and its code are the planned ones."""
         try:
             text = (self.folder / SCENARIO_FILE).read_text(encoding="utf-8")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         return text == self.scenario_text and not list_changed_modules(self.folder)
 

@@ -81,7 +81,7 @@ def list_public_model_warnings(run: Path) -> list[str]:
     for file in sorted((run / PUBLIC_CHECKS_FOLDER).glob("*.json")):
         try:
             checks[file.stem] = ChanceTestResult(**json.loads(file.read_bytes()))
-        except (OSError, TypeError, ValueError):
+        except OSError, TypeError, ValueError:
             checks[file.stem] = ChanceTestResult("unproven", f"{file} cannot be read")
     if not checks:
         return ["this run has not tested the public model on local patients"]

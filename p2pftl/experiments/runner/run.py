@@ -205,7 +205,7 @@ class _Stage:
 
 def _iterate_stages(
     target: _Stage, interrupts: InterruptHandler, show_note: Callable[[str], None]
-) -> Generator[_Stage, None, None]:
+) -> Generator[_Stage]:
     """Yield the unfinished stages of a run. Each stage must finish before the next is requested."""
     if (task := target.scenario.source) is None:
         yield target
@@ -247,7 +247,7 @@ class _StageRunner:
     gpus: Sequence[Gpu] = ()
     has_started: bool = False
 
-    def run_stages(self, stages: Generator[_Stage, None, None]) -> RunOutcome:
+    def run_stages(self, stages: Generator[_Stage]) -> RunOutcome:
         """Run stages until one fails, stop the executor, and return how the last one ended."""
         try:
             for stage in stages:

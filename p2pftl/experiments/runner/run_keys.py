@@ -54,7 +54,7 @@ def load_run_keys(state: Path) -> KeyStore:
     try:
         check_permissions(file)
         saved = read_state_file(file)
-    except (OSError, CheckpointError):
+    except OSError, CheckpointError:
         problem = "the cryptographic keys of the run are missing or damaged"
         fix = "restore the file, or start a new run"
         raise UsageError(codes.INVALID_KEY_FILE, problem, where=str(file), fix=fix) from None

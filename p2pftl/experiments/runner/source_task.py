@@ -225,7 +225,7 @@ def read_source_summary(folder: Path, scenario: Scenario) -> Mapping[str, Any]:
     try:
         text = (folder / SCENARIO_FILE).read_text(encoding="utf-8")
         content = json.loads((folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise UsageError(
             codes.SOURCE_RUN_INCOMPLETE,
             "the folder holds no complete run of the source task (the pretraining scenario)",

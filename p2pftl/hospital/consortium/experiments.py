@@ -75,7 +75,7 @@ class SiteExperiment:
             data = self.proposal.scenario.value["data"]
             values = {key: data[key] for key in _COHORT_KEYS if key in data} | {"path": "."}
             source: DataSource = parse_dataclass(_COHORT_SOURCES[data["use"]], values, None)
-        except (KeyError, TypeError, ValidationError):
+        except KeyError, TypeError, ValidationError:
             problem = f"{self.terms.name} has no valid data source of {', '.join(_COHORT_SOURCES)}"
             fix = "other sources are loaded only after p2pftl site approve"
             raise UsageError(codes.INVALID_FEDERATION, problem, fix=fix) from None

@@ -142,7 +142,7 @@ class Members:
         try:
             listed = signed.verify_and_parse(MemberList, self.organiser, self.fingerprint)
             check_cards(listed.cards, [name for card in listed.cards for name in card.seats])
-        except (ValueError, UsageError):
+        except ValueError, UsageError:
             return False
         if listed.version <= self.listed.version:
             return False
@@ -184,7 +184,7 @@ def read_card(path: Path) -> SiteCard:
         if path.is_file() and path.stat().st_size <= MAX_CARD_BYTES:
             return SiteCard.model_validate_json(path.read_bytes())
         problem = "the file is not a site card" if path.exists() else "the site card does not exist"
-    except (OSError, ValueError):
+    except OSError, ValueError:
         problem = "the file is not a site card, or is damaged"
     fix = f"give the NAME{CARD_SUFFIX} that p2pftl site init wrote"
     raise UsageError(codes.INVALID_FEDERATION, problem, where=str(path), fix=fix)

@@ -59,7 +59,7 @@ def check_certificate(der: bytes) -> bytes:
         extensions = x509.load_der_x509_certificate(der).extensions
         is_authority = extensions.get_extension_for_class(x509.BasicConstraints).value.ca
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=der)
-    except (x509.ExtensionNotFound, x509.DuplicateExtension, x509.InvalidVersion, ssl.SSLError):
+    except x509.ExtensionNotFound, x509.DuplicateExtension, x509.InvalidVersion, ssl.SSLError:
         raise ValueError("the TLS certificate is malformed or unsupported") from None
     if is_authority:
         raise ValueError("a site's TLS certificate must not be a certificate authority")

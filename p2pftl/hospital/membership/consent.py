@@ -142,7 +142,7 @@ class ConsentStore:
             return self._site_folder / self._next_file.read_text(encoding="ascii")
         except FileNotFoundError:
             return None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise _refuse_damaged(self._next_file) from None
 
     def reload_members(self, members: Members) -> None:
@@ -491,7 +491,7 @@ def _look_up(value: object, *path: str) -> object:
 def _read_consent(file: Path) -> Consent:
     try:
         return Consent.model_validate_json(file.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise _refuse_damaged(file) from None
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from datetime import date
 from functools import lru_cache
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -24,8 +24,6 @@ from p2pftl.hospital.membership.cards import Prolongation, SiteCard
 from p2pftl.hospital.membership.federation_file import Terms
 from p2pftl.hospital.membership.records import Key, Name, StrictModel
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-
-R = TypeVar("R", bound=StrictModel)
 
 
 class Seal(StrictModel):
@@ -144,12 +142,12 @@ def list_declined_experiments(site_folder: Path) -> list[DeclinedExperiment]:
     return [DeclinedExperiment.model_validate_json(record) for record in records]
 
 
-def _read_record(file: Path, kind: type[R]) -> R | None:
+def _read_record[R: StrictModel](file: Path, kind: type[R]) -> R | None:
     try:
         return cast(R, _parse_record(file.read_bytes(), kind))
     except FileNotFoundError:
         return None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         problem = "the record of the operator's decision cannot be read"
         fix = "restore it from a backup, or remove it and repeat the command that made it"
         raise UsageError(codes.INVALID_SITE, problem, where=str(file), fix=fix) from None

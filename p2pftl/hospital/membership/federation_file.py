@@ -289,7 +289,7 @@ def read_federation(path: Path) -> FederationFile:
             signed = Signed.model_validate_json(members)
             _check_entries(path, archive, terms)
             text = _read_entry(archive, SCENARIO_ENTRY, MAX_BYTES).decode()
-    except (OSError, ValueError, KeyError, EOFError, RuntimeError, zipfile.BadZipFile, zlib.error):
+    except OSError, ValueError, KeyError, EOFError, RuntimeError, zipfile.BadZipFile, zlib.error:
         raise _refuse(path, "the file is not a federation file, or is damaged") from None
     try:
         cards = signed.verify_and_parse(MemberList, terms.organiser, terms.fingerprint).cards

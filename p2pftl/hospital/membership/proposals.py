@@ -160,7 +160,7 @@ class ProposalStore:
                 content = file.read()
             if hashlib.sha256(content).digest() != proposal.sha256:
                 raise ValueError("the proposed federation file does not match its signed hash")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             problem = "the stored proposal is damaged"
             fix = "remove the file; the node fetches it again"
             where = str(self.file)

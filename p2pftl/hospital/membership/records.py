@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
@@ -36,9 +36,6 @@ class StrictModel(BaseModel):
     )
 
 
-R = TypeVar("R", bound=StrictModel)
-
-
 class Signed(StrictModel):
     """A record as JSON text, with a signature that also covers its type and its federation."""
 
@@ -52,7 +49,9 @@ class Signed(StrictModel):
         key = Ed25519PrivateKey.from_private_bytes(private_key)
         return cls(content=content, signature=key.sign(_join(type(record), fingerprint, content)))
 
-    def verify_and_parse(self, kind: type[R], public_key: bytes, fingerprint: bytes) -> R:
+    def verify_and_parse[R: StrictModel](
+        self, kind: type[R], public_key: bytes, fingerprint: bytes
+    ) -> R:
         """Return the record after checking its signature.
 
         Raises:

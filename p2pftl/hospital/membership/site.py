@@ -368,7 +368,7 @@ class Site(SiteFiles):
             check_permissions(file)
             certificate = read_certificate(file)
             make_tls_context(file, certificate, is_server=True)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             problem = "the site's TLS key file is missing or damaged"
             fix = "restore it, or run p2pftl site renew"
             raise UsageError(codes.INVALID_KEY_FILE, problem, where=str(file), fix=fix) from None

@@ -171,5 +171,5 @@ class AlarmDispatcher:
             self._delivered = dict(json.loads(self._file.read_bytes()))
         except FileNotFoundError:
             pass
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             self._say(f"{ALARMS_FILE} cannot be read; open alarms are raised again")

@@ -117,7 +117,7 @@ def record_queued_services(ingest: DicomIngest) -> None:
             if all(known["t"] != service["t"] for known in ingest.logs[name].state.maintenance):
                 _add_service(ingest, name, service)
             request.unlink()
-        except (OSError, ValueError, TypeError, KeyError):
+        except OSError, ValueError, TypeError, KeyError:
             raise CheckpointError(
                 codes.DAMAGED_STATE,
                 "the queued service record cannot be read or removed",

@@ -44,7 +44,7 @@ async def send_decline_notices(site: Site, declined: DeclinedExperiment) -> list
                 "POST", "/status", REQUEST_SECONDS, MAX_SWAP_BYTES, data=body
             )
             return name in Swap.model_validate_json(reply).declines
-        except (RequestFailed, ValueError):  # that node is off, or runs another experiment
+        except RequestFailed, ValueError:  # that node is off, or runs another experiment
             return False
         finally:
             await remote.close()

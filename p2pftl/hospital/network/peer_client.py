@@ -299,7 +299,7 @@ class PeerClient:
             if is_wanted:
                 await self._download(remote, message, int(digits))
             await remote.send_request("DELETE", f"/messages/{message}", STALL_SECONDS, 0)
-        except (RequestFailed, QuotaExceeded, OSError):
+        except RequestFailed, QuotaExceeded, OSError:
             return False
         return True
 

@@ -161,7 +161,7 @@ class PeerServer:
         except OSError:
             raise web.HTTPInsufficientStorage from None
 
-    async def _read_body(self, request: web.Request, limit: int) -> AsyncGenerator[bytes, None]:
+    async def _read_body(self, request: web.Request, limit: int) -> AsyncGenerator[bytes]:
         """Yield a request body in chunks, rejecting bodies larger than `limit` bytes."""
         if request.body_exists and request.content_length is None:
             raise web.HTTPLengthRequired

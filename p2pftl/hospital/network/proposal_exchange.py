@@ -20,7 +20,7 @@ async def exchange_proposals_forever(store: ProposalStore, remote: SiteHttpClien
             await exchange_proposal(store, remote)
         except RequestFailed as error:  # the status exchange already reports broken links
             pause = REFUSED_SECONDS if error.status else ASK_SECONDS
-        except (ValueError, OSError):
+        except ValueError, OSError:
             pause = REFUSED_SECONDS
         await asyncio.sleep(pause)
 

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, count
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import CheckpointError, P2pftlError
@@ -46,8 +46,6 @@ from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.twin import io
 from p2pftl.twin.secure_aggregation.masking import Roster
 from p2pftl.twin.transport.messages import DISHONEST_CODES
-
-T = TypeVar("T")
 
 IDLE_SECONDS = 1.0  # polling interval for the host, the partners and a full disk
 RECORDED_PER_ROUND = 100  # limit on logged messages per sender; the status counts all refusals
@@ -451,7 +449,7 @@ class ParticipantDriver:
         file = self.node.folder / STATE_FOLDER / f"{self.name}.incarnation"
         try:
             saved = int(file.read_text(encoding="ascii")) if file.exists() else 0
-        except (OSError, ValueError):
+        except OSError, ValueError:
             problem = "the twin's restart counter cannot be read"
             fix = "remove the file; the counter is recovered from the other sites"
             raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(file), fix=fix) from None
@@ -465,7 +463,7 @@ class ParticipantDriver:
         earlier = self.node.transport_state.board.earlier
         return (earlier.twins.get(self.name) if earlier else None) or TwinStatus()
 
-    async def _wait_for_disk(
+    async def _wait_for_disk[T](
         self, write: Callable[[], Awaitable[T]], retry: Callable[[], Awaitable[T]] | None = None
     ) -> T:
         """Run a write operation, and keep retrying for as long as the disk is full.

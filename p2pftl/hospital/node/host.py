@@ -15,7 +15,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Protocol
 
 import numpy as np
 
@@ -56,8 +56,6 @@ from p2pftl.twin.twin import Twin
 
 MAX_WAITING_UPDATES = 8  # per sender
 _LENGTH_BYTES = 4  # file layout: header length, encrypted header, encrypted payload
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -115,7 +113,7 @@ class Host:
         except Exception as error:
             return convert_error(self.name, error)
 
-    def run(self, files: object, function: Callable[[], T]) -> T:
+    def run[T](self, files: object, function: Callable[[], T]) -> T:
         """Call `function` in the host's process and return its result.
 
         The policy `files` are the first argument so that they are imported before `function` is
@@ -459,7 +457,7 @@ class Host:
         assert isinstance(self.peer, Twin)
         return self.peer.best_vector
 
-    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+    def query_models[T](self, name: str, query: ModelQuery[T]) -> list[T]:
         assert isinstance(self.peer, Twin)
         return query_twin_models(self.peer, query)
 
@@ -505,7 +503,7 @@ class DataWithdrawn(Exception):
 class HostHandle(Protocol):
     """Asynchronous interface to a `Host` that runs in another thread or process."""
 
-    async def call(
+    async def call[**P, T](
         self, method: Callable[Concatenate[Host, P], T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Call a method of the host, as in `await handle.call(Host.restore, incarnation)`.
@@ -537,7 +535,7 @@ class ThreadHost:
         self._pool = pool
         self._training_pool = training_pool or pool
 
-    async def call(
+    async def call[**P, T](
         self, method: Callable[Concatenate[Host, P], T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         pool = self._training_pool if method.__name__ == Host.train.__name__ else self._pool
@@ -549,7 +547,7 @@ class ThreadHost:
         self._host = Host(self._host.name)
 
 
-def raise_if_error(result: T | P2pftlError | DataWithdrawn) -> T:
+def raise_if_error[T](result: T | P2pftlError | DataWithdrawn) -> T:
     """Return the result of `Host.call`, or raise it if it is an error."""
     if isinstance(result, P2pftlError | DataWithdrawn):
         raise result

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
@@ -18,8 +18,6 @@ from p2pftl.learning.torch_setup import use_threads
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.simulation.worker import ModelQuery
 from p2pftl.twin.twin import Twin
-
-T = TypeVar("T")
 
 
 class LocalBaseline:
@@ -78,7 +76,7 @@ class LocalBaseline:
     def best_vector(self, name: str) -> None:
         return None
 
-    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+    def query_models[T](self, name: str, query: ModelQuery[T]) -> list[T]:
         return [query.compute(self._task, self._vector, self._twin.get_data())]
 
 

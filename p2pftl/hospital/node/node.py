@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -36,7 +35,6 @@ INBOX_FOLDER = "inbox"
 STATUSES_FILE = "statuses.json"
 TICK_SECONDS = 0.5
 LAST_SWAP_SECONDS = 3.0
-T = TypeVar("T")
 
 
 @dataclass
@@ -82,7 +80,7 @@ class Node:
         twins = self.site.config.twins
         return all(name in self.drivers and self.drivers[name].state == "done" for name in twins)
 
-    async def run(self, watch: Callable[[Node], Awaitable[T]]) -> T:
+    async def run[T](self, watch: Callable[[Node], Awaitable[T]]) -> T:
         """Run the server, client and twins until `watch` returns, and return its result.
 
         Raises:

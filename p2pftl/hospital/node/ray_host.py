@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import Callable
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import ray
 from ray.exceptions import RayError
@@ -15,9 +15,6 @@ from p2pftl.core.utils.resources import reduce_garbage_collection
 from p2pftl.hospital.node.host import Host, HostDied, HostOutputs, raise_if_error
 from p2pftl.simulation.ray.actor_log import log_events, open_actor_log
 from p2pftl.simulation.ray.cluster import CHECK_INTERVAL, RayCluster
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class LiveTwinActor(Host):
@@ -44,7 +41,7 @@ class RayHost:
         self._starts = 0
         self._start_actor()
 
-    async def call(
+    async def call[**P, T](
         self, method: Callable[Concatenate[Host, P], T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         answer = asyncio.ensure_future(self._actor.call.remote(method.__name__, *args, **kwargs))

@@ -98,7 +98,7 @@ class DicomTls:
 def _read_expiry(file: Path) -> float:
     try:
         found = x509.load_pem_x509_certificates(file.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         problem = "the certificates for DICOM over TLS cannot be read"
         raise UsageError(
             codes.INVALID_SITE, problem, where=str(file), fix="give a PEM file"

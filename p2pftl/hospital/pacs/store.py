@@ -470,7 +470,7 @@ class StudyStore:
     def _translate_errors(self) -> Iterator[None]:
         try:
             yield
-        except (OSError, sqlite3.OperationalError):
+        except OSError, sqlite3.OperationalError:
             problem = "the received studies cannot be written"
             fix = "free some space, and check the permissions"
             raise CheckpointError(

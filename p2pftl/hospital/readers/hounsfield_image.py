@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import numpy as np
 import numpy.typing as npt
@@ -16,10 +16,9 @@ from p2pftl.data.dicom.slice_file import parse_headers
 from p2pftl.hospital.readers.headers import AcquisitionParameters
 
 MIN_IMAGE_SIDE = 64
-Result = TypeVar("Result")
 
 
-def measure_frames(
+def measure_frames[Result](
     file: BinaryIO,
     where: str,
     frames: Sequence[AcquisitionParameters],

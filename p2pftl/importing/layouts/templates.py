@@ -113,6 +113,6 @@ def _compile(template: str, laziness: str, option: str) -> re.Pattern[str]:
             expression += wildcards.get(part) or re.escape(part)
     try:
         return re.compile(expression)
-    except (re.error, OverflowError):
+    except re.error, OverflowError:
         problem = "the restriction of a field is not a regular expression"
         raise UsageError(codes.INVALID_OPTIONS, problem, where=option) from None

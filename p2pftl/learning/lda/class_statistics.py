@@ -32,7 +32,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -47,7 +47,6 @@ REGRESSION = 1
 """The number of classes in the statistics of a regression."""
 Moments = tuple[npt.NDArray[np.float64], npt.NDArray[np.float64], npt.NDArray[np.float64]]
 """Sums [classes, width], outer products [width, width] and counts [classes]."""
-T = TypeVar("T")
 CHUNK_ROWS = 4096  # limits the memory for copies, since whole studies have many slices
 _MAX_RESULTS = 8192  # several for each of 1,000 twins
 _results: dict[Hashable, Any] = {}
@@ -199,7 +198,7 @@ def hash_arrays(*arrays: Any) -> bytes:
     return digest.digest()[:16]
 
 
-def memoize_result(key: Hashable, compute: Callable[..., T], *arguments: object) -> T:
+def memoize_result[T](key: Hashable, compute: Callable[..., T], *arguments: object) -> T:
     """Return `compute(*arguments)`, memoised under `key`.
 
     Twins in one process often hold the same statistics, and can then share the result.

@@ -56,7 +56,7 @@ class Projection:
         try:
             parts = safetensors.numpy.load(content)
             mean, matrix = (parts[name].astype(np.float64) for name in ("mean", "matrix"))
-        except (KeyError, TypeError, SafetensorError):
+        except KeyError, TypeError, SafetensorError:
             problem = "the file does not contain a projection"
             raise DataError(
                 codes.INVALID_WEIGHTS,

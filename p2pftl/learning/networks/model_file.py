@@ -128,7 +128,7 @@ def read_model_file(path: Path) -> tuple[ModelCard, dict[str, Vector]]:
         tensors |= _read_checked(find_backbone(path, str(digest)), digest)
     try:
         return card, merge_lora(tensors)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         problem = "the model file does not hold all parameters of its network"
         fix = "run with models: all"
         raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(path), fix=fix) from None

@@ -159,7 +159,7 @@ def read_weights_file(path: Path, where: str) -> dict[str, Tensor]:
     try:
         with safe_open(path, framework="pt") as file:
             return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (not a mapping)
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         raise ScenarioError(
             codes.INVALID_WEIGHTS,
             "the weights file is not a readable safetensors file",
@@ -197,7 +197,7 @@ def download_torchvision_weights(spec: ModelSpec, where: str) -> dict[str, Tenso
     )
     try:
         state = weights.get_state_dict(progress=True, check_hash=True, weights_only=True)
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         raise ScenarioError(
             codes.INVALID_WEIGHTS,
             "the download of the torchvision weights failed; is this machine offline?",

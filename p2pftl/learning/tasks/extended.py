@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -25,11 +25,9 @@ if TYPE_CHECKING:
 
     from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
-P = TypeVar("P", bound=ParameterExtension)
-
 
 @dataclass(frozen=True)
-class ExtendedLearner(Generic[P]):
+class ExtendedLearner[P: ParameterExtension]:
     """A learner whose vector holds the model followed by a knowledge policy's parameters.
 
     The policy's parameters start at 0.

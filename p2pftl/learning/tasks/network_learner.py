@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -69,8 +69,6 @@ from p2pftl.learning.training_loop import (
     use_isolated_random_state,
 )
 from p2pftl.learning.transfer import TrainingPlan
-
-T = TypeVar("T")
 
 NO_CACHE = FeatureCache(cache=False)
 
@@ -324,7 +322,7 @@ class NetworkLearner(Learner):
             self.policy.draw_results(self.make_predictor(vector, round), cohort, self.preview_path)
         return scores
 
-    def test_once(
+    def test_once[T](
         self, kind: str, vector: Vector, cohort: object, round: int, compute: Callable[[], T]
     ) -> T:
         """Return `compute()`, or that kind of result of an identical model on the same test set."""

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from p2pftl.core import events
 from p2pftl.reporting.results.run_state import CLOUD, VACANT, ParticipantStatus, RunState
 from p2pftl.twin.quarantine import OUT_OF_SERVICE
 
-Value = TypeVar("Value")
-Changes = list[tuple[float, Value]]
+type Changes[Value] = list[tuple[float, Value]]
 """(seconds, new value) of each change, in order of time."""
 
 ONLINE = "online"
@@ -43,7 +40,7 @@ class ConditionLog:
             _append_change(self.site_counts.setdefault(row.name, []), t, counts[-1])
 
 
-def _append_change(changes: Changes[Value], t: float, value: Value) -> None:
+def _append_change[Value](changes: Changes[Value], t: float, value: Value) -> None:
     if not changes:
         changes.append((t, value))
     elif changes[-1][1] != value:

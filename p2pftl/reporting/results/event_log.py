@@ -198,7 +198,7 @@ def event_log_matches_checksum(path: Path, size: int, checksum: int) -> bool:
             while size and (piece := file.read(min(size, 1 << 20))):
                 found = zlib.crc32(piece, found)
                 size -= len(piece)
-    except (OSError, ValueError, msgpack.UnpackException):
+    except OSError, ValueError, msgpack.UnpackException:
         return False
     return not size and found == checksum
 

@@ -222,7 +222,7 @@ def _load_summary(folder: Path, history: RunHistory, baseline: RunHistory | None
         required = REQUIRED_SUMMARY_KEYS | ({"sites"} if history.last_state.site else set())
         if isinstance(document, dict) and document.keys() >= required:
             return document
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
     return RunSummary(history.last_state).to_dict(
         digest=compute_event_digest(event for _, event in read_events(folder / EVENTS_FILE)),

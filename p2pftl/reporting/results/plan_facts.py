@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pftl.core.events.facts import (
     CloudInfo,
@@ -26,7 +26,6 @@ from p2pftl.core.events.facts import (
 from p2pftl.core.events.learning import PANEL_TEST
 
 Plain = Mapping[str, Any]
-_Facts = TypeVar("_Facts", "TwinPlanInfo", "PlanInfo")
 
 
 @dataclass(frozen=True)
@@ -193,6 +192,6 @@ class PlanInfo:
         return any(twin.domain or twin.classes for twin in self.twins.values())
 
 
-def _fill(kind: type[_Facts], values: Plain) -> _Facts:
+def _fill[Facts: (TwinPlanInfo, PlanInfo)](kind: type[Facts], values: Plain) -> Facts:
     known = (item.name for item in fields(kind))
     return kind(**{name: values[name] for name in known if values.get(name) is not None})

@@ -32,7 +32,7 @@ def read_profiles(folder: Path) -> Profiles:
     try:
         stored = json.loads((folder / PROFILES_FILE).read_bytes())
         return {name: DataProfile.from_dict(values) for name, values in stored.items()}
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return {}
 
 

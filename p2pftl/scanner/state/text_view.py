@@ -93,7 +93,7 @@ class LogCalendar:
             return f"day {(t - self.installed) / self.day_s:.1f}"
         try:
             return datetime.fromtimestamp(t, UTC).strftime("%Y-%m-%d %H:%M")
-        except (ValueError, OverflowError, OSError):
+        except ValueError, OverflowError, OSError:
             return f"t {t:.0f}"
 
 

@@ -23,7 +23,6 @@ from typing import (
     Any,
     Literal,
     NotRequired,
-    TypeVar,
     cast,
     get_args,
     get_origin,
@@ -54,8 +53,6 @@ from p2pftl.core.plugins.policy_files import (
 )
 from p2pftl.core.plugins.registry import FunctionOrName, NestedPolicy, find_policy, list_policies
 from p2pftl.core.utils.optional import suggest_install
-
-T = TypeVar("T")
 
 PATH_KEYS = frozenset(
     {"path", "manifest", "boxes", "annotations", "folder", "file", "config_file", "scenario"}
@@ -156,7 +153,7 @@ def parse_dataclass(
     return make_instance(cls, _select_fields(cls, given), folder)
 
 
-def make_instance(cls: type[T], given: Mapping[str, object], folder: Path | None) -> T:
+def make_instance[T](cls: type[T], given: Mapping[str, object], folder: Path | None) -> T:
     """Create an instance of `cls` from validated values, making paths absolute."""
     values = {name: _resolve_value(name, value, folder) for name, value in given.items()}
     try:

@@ -196,7 +196,7 @@ def _suggest_file_inside(path: File) -> str:
 def _list_yaml_files(folder: File) -> list[File]:
     try:
         return sorted(item for item in folder.iterdir() if item.suffix in (".yaml", ".yml"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 

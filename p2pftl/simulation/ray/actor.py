@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 import ray
@@ -49,8 +49,6 @@ from p2pftl.simulation.worker import (
     convert_error,
 )
 from p2pftl.twin.security.keys import PrivateKeys
-
-T = TypeVar("T")
 
 BATCH_DELAY = 0.004  # seconds for which reports and messages are batched while a step runs
 NO_ACTOR = -1  # actor number of a participant whose process has died
@@ -188,7 +186,7 @@ class WorkerActor:
 
         self._jobs.put(lambda: self._report_failure("torch", import_in_cpu_slot))
 
-    def call_in_worker_thread(self, function: Callable[[], T]) -> T | ActorFailure:
+    def call_in_worker_thread[T](self, function: Callable[[], T]) -> T | ActorFailure:
         """Call a function that needs PyTorch in the worker thread, and return its result."""
         return self._run_in_worker(lambda: _catch_errors("a call in the worker process", function))
 
@@ -392,7 +390,7 @@ class WorkerActor:
         assert worker is not None
         return _catch_errors(name, lambda: worker.best_vector(name))
 
-    def query_models(self, name: str, query: ModelQuery[T]) -> list[T] | ActorFailure:
+    def query_models[T](self, name: str, query: ModelQuery[T]) -> list[T] | ActorFailure:
         """Evaluate `query` on the twin's final and best models."""
         worker = self._worker
         assert worker is not None
@@ -411,7 +409,7 @@ class WorkerActor:
             except queue.Empty:
                 self._report_failure(fitting, partial(self._fit, fitting))
 
-    def _run_in_worker(self, act: Callable[[], T]) -> T:
+    def _run_in_worker[T](self, act: Callable[[], T]) -> T:
         """Call `act` in the worker's thread, and return its result."""
         results: queue.SimpleQueue[T] = queue.SimpleQueue()
         self._jobs.put(lambda: results.put(act()))
@@ -456,7 +454,7 @@ class WorkerActor:
         with self._cpu_slots.acquire():
             self._worker.train_locally(name)
 
-    def _report_failure(self, subject: str, act: Callable[[], T]) -> T | None:
+    def _report_failure[T](self, subject: str, act: Callable[[], T]) -> T | None:
         """Call a function and return its result. On failure, tell the driver and return None.
 
         Args:
@@ -532,7 +530,7 @@ def _send_messages(
         )
 
 
-def _catch_errors(subject: str, act: Callable[[], T]) -> T | ActorFailure:
+def _catch_errors[T](subject: str, act: Callable[[], T]) -> T | ActorFailure:
     """Return the result of `act`, or an `ActorFailure` with the sanitised error."""
     try:
         return act()

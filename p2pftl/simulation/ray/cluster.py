@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 import ray
@@ -42,7 +42,6 @@ from p2pftl.simulation.ray.worker_setup import make_import_path_hook
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 # Ray gives its agents a fixed 15 s to start, which a busy machine can miss:
 # https://github.com/ray-project/ray/issues/65983
@@ -166,7 +165,7 @@ class RayCluster:
             problem = "Ray has stopped, because its raylet or GCS server died"
             raise P2pftlError(codes.RAY_DIED, problem, fix=fix)
 
-    def wait(
+    def wait[T](
         self, refs: Collection[ray.ObjectRef[T]], count: int = 1, timeout: float = math.inf
     ) -> list[ray.ObjectRef[T]]:
         """Return `count` results that are ready, or fewer after `timeout` seconds.
@@ -182,7 +181,7 @@ class RayCluster:
             if len(done) == count or time.monotonic() >= deadline:
                 return done
 
-    def get(self, ref: ray.ObjectRef[T], timeout: float = math.inf) -> T:
+    def get[T](self, ref: ray.ObjectRef[T], timeout: float = math.inf) -> T:
         """Return a result as `ray.get` does, but raise E624 if Ray dies meanwhile."""
         return ray.get(ref, timeout=None if self.wait([ref], timeout=timeout) else 0)
 
@@ -364,6 +363,6 @@ def _choose_object_store_size() -> int | None:
             for line in Path("/proc/meminfo").read_text().splitlines()
             if line.startswith("MemAvailable")
         )
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         return None
     return max(100_000_000, min(available, shared.f_bavail * shared.f_frsize) // 4)

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import ray
 from ray.exceptions import (
@@ -42,7 +42,6 @@ from p2pftl.simulation.interfaces import (
     MessageDelivered,
     ParticipantAdvanced,
     ParticipantsDied,
-    T,
 )
 from p2pftl.simulation.ray.actor_pool import (
     ACTOR_START_TIMEOUT,
@@ -68,7 +67,7 @@ from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.keys import PrivateKeys
 
 MAX_START_ATTEMPTS = 3  # for an actor that dies before its first round
-FirstStepsRef: TypeAlias = "ray.ObjectRef[list[StepResult] | ActorFailure]"
+type FirstStepsRef = ray.ObjectRef[list[StepResult] | ActorFailure]
 
 
 class RayExecutor:
@@ -152,7 +151,7 @@ class RayExecutor:
         for number in sorted(set(self._actor_numbers.values())):  # the cloud scores its model too
             self._actors[number].actor.import_torch.remote()
 
-    def run_with_torch(self, function: Callable[[], T]) -> T:
+    def run_with_torch[T](self, function: Callable[[], T]) -> T:
         """Call `function` in an actor that `start_torch_import` started, if there is one."""
         name = next((name for name in self._actor_numbers if name != CLOUD), None)
         if name is None:
@@ -316,7 +315,7 @@ class RayExecutor:
         self._actor_numbers |= dict.fromkeys(names, replacement)
         self._moved += names
 
-    def _get_result(self, ref: ray.ObjectRef[T | ActorFailure], timeout: float = math.inf) -> T:
+    def _get_result[T](self, ref: ray.ObjectRef[T | ActorFailure], timeout: float = math.inf) -> T:
         """Return the result of an actor call, raising the error if it is an `ActorFailure`."""
         with explain_unloadable_objects():
             result = self.cluster.get(ref, timeout)
@@ -383,7 +382,7 @@ class RayExecutor:
             try:
                 ref = self._actors[number].actor.find_received_messages.remote(group)
                 received = set(self.cluster.get(ref, timeout=ANSWER_TIMEOUT))
-            except (KeyError, RayError):  # the receiver is dead too, as the next poll will show
+            except KeyError, RayError:  # the receiver is dead too, as the next poll will show
                 received = set()
             self._report_lost([key for key in group if key not in received])
 
@@ -525,7 +524,7 @@ class RayExecutor:
         vector: Vector | None = self._ask_actor_of(name, "best_vector")
         return vector
 
-    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+    def query_models[T](self, name: str, query: ModelQuery[T]) -> list[T]:
         """Call `query` in the actor of a twin, see `Executor.query_models`."""
         results: list[T] = self._ask_actor_of(name, "query_models", query)
         return results

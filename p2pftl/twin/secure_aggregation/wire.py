@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 import numpy as np
@@ -21,7 +21,6 @@ from p2pftl.core.events import SecureSumAborted
 from p2pftl.twin.interfaces import Bytes
 from p2pftl.twin.secure_aggregation.masking import Roster, RosterKey
 
-T = TypeVar("T")
 MAX_ROUND = 2**31
 LAST_ATTEMPT = 3
 
@@ -210,10 +209,10 @@ def _join(head: object, body: npt.NDArray[Any] | None) -> Bytes:
     return np.concatenate((np.frombuffer(prefix, np.uint8), ordered.view(np.uint8)))
 
 
-def _split(payload: Bytes, parse: Callable[[Any], T]) -> tuple[T, Bytes]:
+def _split[T](payload: Bytes, parse: Callable[[Any], T]) -> tuple[T, Bytes]:
     end = 4 + int.from_bytes(payload[:4].tobytes(), "big")
     try:
         head = parse(msgpack.unpackb(payload[4:end].tobytes(), use_list=False))
-    except (TypeError, ValueError, LookupError, msgpack.UnpackException):
+    except TypeError, ValueError, LookupError, msgpack.UnpackException:
         raise MessageError(codes.INVALID_PAYLOAD, "the secure-sum message is malformed") from None
     return head, payload[end + -end % 8 :]

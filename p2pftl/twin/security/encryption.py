@@ -72,7 +72,7 @@ class MessageCipher:
             ChaCha20Poly1305(key).decrypt_into(
                 _PAYLOAD_NONCE, message.payload.data, None, payload.data
             )
-        except (InvalidTag, ValueError, struct.error):
+        except InvalidTag, ValueError, struct.error:
             raise MessageError(codes.DECRYPTION_FAILED, "the message cannot be decrypted") from None
         signed = content[_ENCRYPTED_PREFIX.size :]
         payload.flags.writeable = False

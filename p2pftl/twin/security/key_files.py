@@ -86,7 +86,7 @@ def read_private_keys(folder: Path, name: str) -> PrivateKeys:
     blocks = _read_blocks(path, name)
     try:
         signing, exchange = (pem.load_pem_private_key(block, None) for block in blocks)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         raise _build_format_error(path) from None
     if not (isinstance(signing, Ed25519PrivateKey) and isinstance(exchange, X25519PrivateKey)):
         raise _build_format_error(path)

@@ -78,7 +78,7 @@ def is_cut_off(connection: socket.socket, start: bytes, filler: bytes = bytes(2*
     try:
         for chunk in chain([start], repeat(filler, FLOOD_BYTES // len(filler))):
             connection.sendall(chunk)
-    except (ConnectionError, ssl.SSLError):
+    except ConnectionError, ssl.SSLError:
         return True
     return False
 

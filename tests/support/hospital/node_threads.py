@@ -5,13 +5,11 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
-T = TypeVar("T")
 
-
-def run_in_threads(run_node: Callable[[T], None], sites: Sequence[T]) -> None:
+def run_in_threads[T](run_node: Callable[[T], None], sites: Sequence[T]) -> None:
     """Run one node for each site to its end.
 
     A real node has its own process, and computes in one thread because torch has one random

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 import yaml
 
@@ -26,8 +26,6 @@ from tests.support.hospital.nodes import p2pftl, write_pictures
 from tests.support.hospital.pacs_sites import WatchedSite, get_labels
 from tests.support.hospital.watched import SEEN_FOLDER
 from tests.support.waiting import PATIENCE
-
-E = TypeVar("E", bound=events.Event)
 
 
 @dataclass
@@ -81,7 +79,7 @@ class PrivateSite(WatchedSite):
 
         self.wait("the studies", are_complete)
 
-    def list_events(self, kind: type[E]) -> list[E]:
+    def list_events[E: events.Event](self, kind: type[E]) -> list[E]:
         files = self.folder.glob(f"*/{EVENTS_FILE}")
         return [one for file in files for _, one in read_events(file) if isinstance(one, kind)]
 

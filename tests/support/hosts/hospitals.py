@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import psutil
@@ -37,11 +37,9 @@ SCENARIO = {
     "pace": {"use": "synchronous", "deadline": DEADLINE},
     "live": {"round_seconds": 2},
 }
-E = TypeVar("E", bound=events.Event)
-T = TypeVar("T")
 
 
-def wait_until(find: Callable[[], T | None], seconds: float = PATIENCE) -> T:
+def wait_until[T](find: Callable[[], T | None], seconds: float = PATIENCE) -> T:
     """Return the first true result of `find`."""
     end = time.monotonic() + seconds
     while not (found := find()):
@@ -110,7 +108,7 @@ class Hospital:
     def folder(self) -> Path:
         return self.site / f"lung-{self.fingerprint.replace('-', '')[:8]}"
 
-    def find(self, kind: type[E], twin: str | None = None) -> list[E]:
+    def find[E: events.Event](self, kind: type[E], twin: str | None = None) -> list[E]:
         """Return the recorded events of one kind, by default those of its own twin."""
         file, twin = self.folder / EVENTS_FILE, self.twin if twin is None else twin
         found = (event for _, event in read_events(file)) if file.exists() else ()

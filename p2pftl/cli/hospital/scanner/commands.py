@@ -506,7 +506,7 @@ def fit(
     return 0 if matches else PHANTOM_FAILED
 
 
-def _load_limits(file: Path | None) -> "QaPolicy | None":
+def _load_limits(file: Path | None) -> QaPolicy | None:
     if file is None:
         return None
     from p2pftl.hospital.qa.limits_file import load_limits
@@ -516,7 +516,7 @@ def _load_limits(file: Path | None) -> "QaPolicy | None":
 
 def _load_site_rule(
     file: Path | None, patient: str = "", protocol: str = "", shown: Sequence[str] | None = None
-) -> "SitePhantomRule":
+) -> SitePhantomRule:
     """Build the site's rules for recognising phantoms, with custom kernels from `file`."""
     from p2pftl.hospital.readers.headers import SitePhantomRule
 

@@ -61,7 +61,7 @@ class ScannerMonitor:
         self._dispatcher = AlarmDispatcher(out, channels, print_text)
         self._pages = PageUpdater(out / PAGES_FOLDER, print_text, once=once)
 
-    def __enter__(self) -> "ScannerMonitor":
+    def __enter__(self) -> ScannerMonitor:
         self._dispatcher.__enter__()
         return self
 
@@ -74,7 +74,7 @@ class ScannerMonitor:
         """Whether a scanner was in quarantine at the last update."""
         return any(alarm.in_quarantine for alarm in self._dispatcher.alarms)
 
-    def update_alarms_and_pages(self, logs: Mapping[str, "DeviceLog"]) -> None:
+    def update_alarms_and_pages(self, logs: Mapping[str, DeviceLog]) -> None:
         """Send new alarms and refresh the pages from the twins' latest logs."""
         has_news = self._dispatcher.announce_new_alarms(logs)
         self._pages.rewrite_if_due(logs, urgent=has_news)
@@ -100,7 +100,7 @@ def write_pages(
 
 def load_scanner_records(
     place: Path, names: Sequence[str], run: Path | None, now: float, days: int
-) -> list["ScannerRecord"]:
+) -> list[ScannerRecord]:
     """Load the data for each scanner's web page from its device log.
 
     `now` is a POSIX timestamp. See `write_pages` for the other arguments.

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
@@ -19,7 +19,6 @@ from p2pftl.learning.config import DeviceChoice
 if TYPE_CHECKING:
     from p2pftl.experiments.inference.trained_model import TrainedModel
 
-T = TypeVar("T")
 
 MAX_FINDINGS = 50  # nobody reads more, and each delays the answer
 _UNUSUAL = {True: "yes", False: "no", None: "not checked"}
@@ -183,7 +182,7 @@ def _compose_segmentation(model: TrainedModel, order: PacsResultRequest) -> Pacs
     raise DataError(codes.MALFORMED_HEADER, problem)
 
 
-def _take_only(parts: Sequence[T]) -> T:
+def _take_only[T](parts: Sequence[T]) -> T:
     if len(parts) != 1:
         problem = f"the images make up {len(parts)} volumes or series, but exactly one is required"
         raise DataError(codes.INCONSISTENT_SERIES, problem)

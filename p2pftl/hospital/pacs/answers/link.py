@@ -85,7 +85,7 @@ class PacsLink:
         with ExitStack() as stack:
             try:
                 association = self._request(stack)
-            except (OSError, UnicodeError):
+            except OSError, UnicodeError:
                 raise self.make_error("cannot be reached", "check the PACS's host name") from None
             stack.callback(association.release)
             if self._is_rejected:

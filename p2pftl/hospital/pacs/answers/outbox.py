@@ -113,7 +113,7 @@ class Outbox:
         try:
             answer = dcmread(self._store.outgoing / f"{uid}.dcm")
             sop_class = answer.SOPClassUID
-        except (OSError, EOFError, InvalidDicomError, AttributeError):
+        except OSError, EOFError, InvalidDicomError, AttributeError:
             if self._finish(uid, "failed"):  # else its patient was withdrawn or corrected
                 self._say(f"{codes.DAMAGED_STATE} the file of an answer cannot be read", "warn")
             return

@@ -89,7 +89,7 @@ class IncomingDicomHandler:
         keys = found.make_pseudonyms(self._store)
         try:
             outcome = self._queue(found, keys, data, association)
-        except (OSError, CheckpointError):
+        except OSError, CheckpointError:
             outcome = "disk_full"
         self._track_transfer(association, None if found.kind in _WITHOUT_SCANNER else keys, outcome)
         with suppress(OSError):  # on a full disk the next image is refused, which is noted

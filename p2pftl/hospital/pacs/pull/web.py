@@ -105,7 +105,7 @@ class WebArchive:
         """Replace library errors, whose messages may quote a URL or header, with safe ones."""
         try:
             yield
-        except (P2pftlError, RequestFailed):
+        except P2pftlError, RequestFailed:
             raise
         except requests.HTTPError as error:
             status = 0 if error.response is None else error.response.status_code

@@ -157,7 +157,7 @@ def _read_normalisation(preset: Mapping[str, Any]) -> tuple[Any, Any]:
             [round((value + offset) / scale, 7) for value in mean or ()],
             [round(value**power / scale, 7) for value in std or ()],
         )
-    except (TypeError, ZeroDivisionError):
+    except TypeError, ZeroDivisionError:
         return None, None
 
 
@@ -251,7 +251,7 @@ def _explain_failed_download(spec: PretrainedSpec, name: str, error: Exception) 
 def _read_json(spec: PretrainedSpec, file: Path) -> dict[str, Any]:
     try:
         content = json.loads(file.read_bytes())
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         content = None
     if not isinstance(content, dict):
         raise _make_error(spec, f"{file} is missing or is not a JSON object", "copy the file again")

@@ -199,7 +199,7 @@ class PretrainedNetwork(GroupedNetwork):
             inputs = features[2 * depth - 2]
             try:
                 output = self.backbone.get_submodule(self._blocks[depth - 1])(inputs.clone())
-            except (TypeError, ValueError, RuntimeError):  # it needs further arguments
+            except TypeError, ValueError, RuntimeError:  # it needs further arguments
                 return
             if not (isinstance(output, Tensor) and output.equal(expected)):
                 return

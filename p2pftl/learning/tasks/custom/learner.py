@@ -90,7 +90,7 @@ class CustomLearner(Learner):
         else:
             try:
                 return {key: _convert_to_number(scores[key]) for key in self.monitored}
-            except (TypeError, ValueError, RuntimeError):
+            except TypeError, ValueError, RuntimeError:
                 problem = "the function returns a value that is not a single number"
         raise ScenarioError(codes.USER_CODE_FAILED, problem, where="task.evaluate", fix=fix)
 

@@ -6,7 +6,6 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import product
-from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -19,7 +18,6 @@ from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.tasks.interfaces import Batch, RowIndices
 
 Corner = tuple[int, ...]
-Scalar = TypeVar("Scalar", bound=np.generic)
 
 
 @dataclass(frozen=True)
@@ -133,7 +131,7 @@ def scale_to_window(hu: Tensor, window: tuple[float, float]) -> Tensor:
     return hu.to(torch.float32, copy=True).sub_(centre - width / 2).div_(width).clamp_(0, 1)
 
 
-def extract_input_patch(
+def extract_input_patch[Scalar: np.generic](
     volume: npt.NDArray[Scalar], corner: Corner, window: tuple[int, ...], context: int = 0
 ) -> npt.NDArray[Scalar]:
     """Extract one input patch [1 + 2 context, ...] from a volume.
@@ -154,7 +152,7 @@ def extract_input_patch(
     )
 
 
-def extract_subvolume(
+def extract_subvolume[Scalar: np.generic](
     volume: npt.NDArray[Scalar], corner: Corner, box: Corner
 ) -> npt.NDArray[Scalar]:
     """Return a part of a volume; beyond the border, the last voxel is repeated."""

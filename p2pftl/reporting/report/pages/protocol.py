@@ -78,7 +78,7 @@ def load_audit(run: RunRecord) -> Audit | None:
             [str(note) for note in stored["notes"]],
         )
         return found if stored["digest"] == run.summary["digest"] else None
-    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+    except OSError, ValueError, LookupError, TypeError, AttributeError:
         return None
 
 

@@ -17,7 +17,6 @@ from p2pftl.reporting.results.conditions import (
     ONLINE,
     UNPLANNED_CONDITIONS,
     Changes,
-    Value,
 )
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.run_state import CLOUD
@@ -98,7 +97,7 @@ class _ReplayBuilder:
             "counts": self._thin_changes(log.site_counts.get(name, [])),
         }
 
-    def _thin_changes(self, changes: Changes[Value]) -> list[tuple[int, Value]]:
+    def _thin_changes[Value](self, changes: Changes[Value]) -> list[tuple[int, Value]]:
         """Keep the last change of each step or, if these are too many, of longer periods."""
         by_step = {math.ceil(self._to_steps(t)): value for t, value in changes}
         limit = max(2, MAX_CHANGES // len(self.places))
@@ -108,7 +107,7 @@ class _ReplayBuilder:
         by_period = {math.ceil(step * (limit - 1) / STEPS): step for step in by_step}
         return [(step, by_step[step]) for step in by_period.values()]
 
-    def _sample(self, items: Sequence[Value], limit: int, noun: str) -> Sequence[Value]:
+    def _sample[Value](self, items: Sequence[Value], limit: int, noun: str) -> Sequence[Value]:
         if len(items) <= limit:
             return items
         self.omissions.add(f"{limit:,} of {len(items):,} {noun}")

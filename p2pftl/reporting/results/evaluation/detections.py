@@ -17,7 +17,6 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TypeVar
 
 import numpy as np
 
@@ -252,7 +251,6 @@ def _estimate_froc_point(
 
 
 Models = Sequence[ScoredDetections]
-_Scored = TypeVar("_Scored", bound=ScoredDetections | ScoredScans)
 
 
 def summarize_detections(
@@ -333,7 +331,9 @@ def _describe_findings(models: Models, groups: Mapping[str, Bools]) -> list[dict
     return [describe(name, counted) for name, counted in groups.items() if counted.any()]
 
 
-def _trace_froc(models: Sequence[_Scored], rates: Sequence[float]) -> list[list[float | None]]:
+def _trace_froc[Scored: ScoredDetections | ScoredScans](
+    models: Sequence[Scored], rates: Sequence[float]
+) -> list[list[float | None]]:
     """Return FROC points as [false positive rate, sensitivity, lower, upper limit].
 
     The list is empty if there are no findings.
@@ -342,7 +342,9 @@ def _trace_froc(models: Sequence[_Scored], rates: Sequence[float]) -> list[list[
     return [[float(rate), *point.interval] for rate, point in points.items() if point]
 
 
-def _average(models: Sequence[_Scored], score: Callable[[_Scored], Estimates]) -> Estimates:
+def _average[Scored: ScoredDetections | ScoredScans](
+    models: Sequence[Scored], score: Callable[[Scored], Estimates]
+) -> Estimates:
     """Average each score over the models, without increasing the effective sample size."""
     scores = [*map(score, models)]
     return {key: _average_estimates([own[key] for own in scores]) for key in scores[0]}

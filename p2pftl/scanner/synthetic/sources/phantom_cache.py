@@ -173,7 +173,7 @@ def _store_cases(
     return folders
 
 
-def render_cases(cases: Sequence[SyntheticCaseSpec]) -> Generator[StoredCase, None, None]:
+def render_cases(cases: Sequence[SyntheticCaseSpec]) -> Generator[StoredCase]:
     """Render and scan cases on all cores, without the cache, and yield them in order."""
     with closing(map_in_processes(methodcaller("render"), cases)) as results:
         for case, rendered in zip(cases, results, strict=True):

@@ -124,7 +124,7 @@ def _receive_request(connection: socket.socket) -> _Request | None:
     try:
         content, descriptors, _, _ = socket.recv_fds(connection, MAX_REQUEST_BYTES, 4)
         return _Request(connection, descriptors, **json.loads(content))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         _report_refusal("the request was incomplete")
         return None
 
