@@ -56,7 +56,7 @@ def _print_findings(found: dict[str, Any]) -> None:
     rows = wording.tabulate_attacks(found)
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        print_text("  " + "  ".join(map(str.ljust, row, widths)).rstrip())
+        print_text("  " + "  ".join(map(str.ljust, row, widths, strict=True)).rstrip())
     for term, line in wording.explain_audit_table(found).items():
         print_text(f"{term}: {line}")
     for note in found["notes"]:

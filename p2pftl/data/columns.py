@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 import numpy as np
 
@@ -193,6 +194,6 @@ def _name_bins(numbers: Sequence[float]) -> dict[object, str]:
     spread = np.ptp(quartiles) or np.std(numbers)
     edges = np.unique(quartiles.round(-math.floor(math.log10(spread / 3))))
     limits = [f"{edge:.12g}" for edge in edges]
-    inner = map("over {} to {}".format, limits, limits[1:])
+    inner = [f"over {lower} to {upper}" for lower, upper in pairwise(limits)]
     names = [f"up to {limits[0]}", *inner, f"over {limits[-1]}"]
     return {number: names[np.searchsorted(edges, number)] for number in {*numbers}}

@@ -61,7 +61,7 @@ def install_shared_head(
         vector = learner.keep_shared_heads(twin.vector, estimator, heads, public)
     if not temperatures:
         validation = estimator.statistics.pool_bags(estimator.statistics.site.validation)
-        temperatures = [*map(calibrate_locally, heads, validation)]
+        temperatures = [*map(calibrate_locally, heads, validation, strict=True)]
     twin.set_vector(learner.write_heads(vector, heads, temperatures))
     return SharedHead(heads, temperatures, total, digest.hexdigest()[:16], estimator)
 

@@ -257,7 +257,7 @@ def add_blocks(records: Sequence[Record], weights: Sequence[Sequence[float]]) ->
     if len(set(by_block)) == 1:
         return add_records(records, by_block[0])
     blocks = zip(*(record.blocks for record in records), strict=True)
-    return DenseRecord.join([*map(add_records, blocks, by_block)])
+    return DenseRecord.join([*map(add_records, blocks, by_block, strict=True)])
 
 
 @dataclass(frozen=True)

@@ -60,7 +60,7 @@ def compare_heads(
             rows = is_test & (sites == int(site))
             scores[name][repetition, rows] = heads.compute_scores(head, nodules.embeddings[rows])
     estimate = partial(estimate_site_auroc, nodules=nodules, sites=sites)
-    dealt = {name: [*map(estimate, own, folds)] for name, own in scores.items()}
+    dealt = {name: [*map(estimate, own, folds, strict=True)] for name, own in scores.items()}
     means = {name: mean for name, own in dealt.items() if (mean := average_models(own))}
     best = max((name for name in means if name.startswith(LOCAL)), key=lambda n: means[n].value)
     results: dict[str, dict[str, Any]] = {}

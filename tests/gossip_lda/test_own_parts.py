@@ -75,7 +75,7 @@ def test_head_minimises_the_loss_of_a_common_part_and_all_own_parts(classes: int
     share = 0.4
     own, *peers = records = [*map(make_record, sites)]
     plain = add_records(records, weights).make_ridge(Penalty())
-    ridge = fit_own_part(plain, own, [*map(WeightedPeer, peers, weights[1:])], share)
+    ridge = fit_own_part(plain, own, [*map(WeightedPeer, peers, weights[1:], strict=True)], share)
     # Solve for u, o_0, o_1 and o_2 at once.
     design = np.vstack(
         [

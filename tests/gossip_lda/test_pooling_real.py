@@ -75,7 +75,8 @@ def embed_tiles(data: Path) -> list[Study]:
     table = csv.DictReader((folder / "manifest.csv").read_text().splitlines())
     rows = {row["patient"]: row for row in table}.values()
     tiles = embed_pictures(cut_tiles(folder, (row["file"] for row in rows)), 112)
-    return [*map(Study, tiles.reshape(len(rows), 21, -1), (int(row["contrast"]) for row in rows))]
+    labels = [int(row["contrast"]) for row in rows]
+    return [*map(Study, tiles.reshape(len(rows), 21, -1), labels, strict=True)]
 
 
 @cache

@@ -78,7 +78,7 @@ def test_stratified_site_split_matches_fractions_and_is_stable_as_data_grows() -
         assert [*map(len, list_parts(shard))] == [17, 4, 5]
         assert sum(sample.label for sample in shard.test) in (2, 3)
         later, _ = split_site(more, key, 0.2, 0.2, record, is_stratified=True)
-        assert all(map(set.issubset, list_parts(shard), list_parts(later)))
+        assert all(map(set.issubset, list_parts(shard), list_parts(later), strict=True))
 
 
 def test_site_split_keeps_existing_assignments_when_patients_are_added() -> None:

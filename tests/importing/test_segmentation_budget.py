@@ -31,7 +31,7 @@ def write_lesions(
     """
     generator = np.random.default_rng(0)
     side = min(shape) // 4
-    ramp = np.add.outer(*map(np.linspace, (0, 0), slope, shape))
+    ramp = np.add.outer(*map(np.linspace, (0, 0), slope, shape, strict=True))
     for number in range(count):
         top, left = generator.integers((np.subtract(shape, side) + 1) * (rows, 1))
         mask = np.zeros(shape, np.uint8)

@@ -69,7 +69,7 @@ def test_lora_trains_only_adapters_and_head_and_merges_into_base_weights(
     ).vector
     before, after = model.layout.unflatten(start), model.layout.unflatten(end)
     assert not [name for name in before if (before[name] == after[name]).all()]
-    assert all(map(torch.equal, frozen.values(), model.list_constants().values()))
+    assert all(map(torch.equal, frozen.values(), model.list_constants().values(), strict=True))
     merged = merge_lora(after | {name: tensor.numpy() for name, tensor in frozen.items()})
     plain.load(plain.layout.flatten(merged))
     with torch.no_grad():  # as in scoring, where torch may take a fast path

@@ -379,7 +379,7 @@ def _find_patients(
         )
         source.refuse_cohort(error, notes)
     if source.independent_patients:
-        return [*map(identify_patient_alone, headers, names)]
+        return [*map(identify_patient_alone, headers, names, strict=True)]
     notes.reasons["slices"] += guesses
     return keys
 

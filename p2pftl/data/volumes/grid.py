@@ -240,7 +240,7 @@ def copy_centred(array: Array, target: Array) -> None:
 
     def select_middle(shape: Shape) -> tuple[slice, ...]:
         starts = (shape - common) // 2
-        return tuple(map(slice, starts, starts + common))
+        return tuple(map(slice, starts, starts + common, strict=True))
 
     target[select_middle(target.shape)] = array[select_middle(array.shape)]
 

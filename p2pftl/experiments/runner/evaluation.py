@@ -320,7 +320,7 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
         plan.label_unit,
         plan.describe_pooling(),
         sites=sites,
-        origins=[*map(plan.find_source_site, sites, samples)],
+        origins=[*map(plan.find_source_site, sites, samples, strict=True)],
         columns=order,
         covariate_baselines=_predict_from_covariates(plan),
         lead=lead,

@@ -271,7 +271,7 @@ def format_protocol_doses(log: DeviceLog) -> str:
         for row in rows
     ]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-    lines = ["  ".join(map(str.ljust, line, widths)).rstrip() for line in table]
+    lines = ["  ".join(map(str.ljust, line, widths, strict=True)).rstrip() for line in table]
     legend = "median (quartiles) of the exams; an estimate is a lower bound; * hides free text"
     return "\n".join([*lines, legend])
 

@@ -72,7 +72,7 @@ def drawings(draw: st.DrawFn, format: str) -> Drawing:
     shape, masks = generator.integers((2, 16, 16), (6, 20, 20)), {}
     for name in "abc"[: generator.integers(1, 4)]:
         start = generator.integers(0, (shape[0], 6, 6))  # so that many overlap
-        box = tuple(map(slice, start, start + generator.integers(1, 7, 3)))
+        box = tuple(map(slice, start, start + generator.integers(1, 7, 3), strict=True))
         mask = masks[name] = np.zeros(shape, bool)
         mask[box] = generator.random(mask[box].shape) < generator.choice([0.3, 0.9, 1])
         mask[tuple(start)] = True

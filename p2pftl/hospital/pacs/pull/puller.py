@@ -132,7 +132,7 @@ class StudyPuller:
         except RequestFailed as failure:
             self._warn(failure)
             return "query", []
-        problem = "" if all(map(is_listing_complete, studies, listed)) else "unlisted"
+        problem = "" if all(map(is_listing_complete, studies, listed, strict=True)) else "unlisted"
         wanted = [self._choose_series(series) for series in listed]
         if not any(wanted):
             return problem or "unselected", []

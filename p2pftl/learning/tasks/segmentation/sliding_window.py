@@ -63,7 +63,7 @@ def segment_volumes(
             yield from probabilities.reshape(len(batch), *box, -1).mul_(weights)
 
     for volume in track_items("segmenting volumes", cohort.volumes):
-        corners = list(product(*map(_place_windows, volume.shape, box)))
+        corners = list(product(*map(_place_windows, volume.shape, box, strict=True)))
         labels = _stitch_windows(predict_windows(volume, corners), corners, box)
         yield labels[tuple(map(slice, volume.shape))].cpu().numpy()
 

@@ -111,7 +111,7 @@ def segment_at_once(network: Any, cohort: VolumeCohort, window: tuple[int, ...])
     for corner in product(*starts):
         patch = torch.from_numpy(extract_input_patch(volume, corner, window).copy())
         probabilities = network(scale_to_window(patch[None], cohort.window)).softmax(1)
-        place = map(slice, corner, np.add(corner, box))
+        place = map(slice, corner, np.add(corner, box), strict=True)
         total[:, *place] += probabilities.reshape(-1, *box) * weights
     return total.argmax(0)[tuple(map(slice, volume.shape))].numpy()
 
