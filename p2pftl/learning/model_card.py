@@ -4,11 +4,10 @@ mypy checks the code that reads a card against these types, and pydantic checks 
 against them. The keys are explained in docs/reference/model-files.md.
 """
 
-from typing import Annotated, Any, Literal, NotRequired
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 from annotated_types import Interval, Len
 from pydantic import ConfigDict, Strict, with_config
-from typing_extensions import TypedDict
 
 from p2pftl.data.bags import Unit
 from p2pftl.data.dicom.series_choice import Phase, SeriesChoice

@@ -15,7 +15,6 @@ FORBIDDEN_BUILTINS = {"compile", "__import__"}  # ruff covers eval and exec
 FORBIDDEN_TEXT = {
     r"\"E\d{3}\"(?![^\n]*\"\"\")": "error code as a literal; use p2pftl.core.codes",
     r"\b(?!README)[A-Z_]{4,}\.md\b": "refers to a file that is not in the repository",
-    r"[ (]\?\d+\b": "Python 3.12.0 to 3.12.3 warn about numbered SQL placeholders; use ? or :name",
 }
 MAY_PRINT = (  # the command line, the displays that it passes, and what they print with
     "__main__.py",

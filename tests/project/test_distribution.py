@@ -160,7 +160,6 @@ def source(dist: Path, tmp_path: Path) -> Path:
     """The unpacked sdist, to build the site in."""
     pytest.importorskip("mkdocs", reason="needs the extra `docs`")
     with tarfile.open(next(dist.glob("*.tar.gz"))) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         archive.extractall(tmp_path)
     return tmp_path / f"p2pftl-{p2pftl.__version__}"
 

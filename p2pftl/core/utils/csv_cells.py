@@ -29,14 +29,9 @@ def escape_formula(cell: object) -> object:
 
 def format_csv_rows(rows: Iterable[Iterable[object]]) -> str:
     """Return rows as CSV text with formulas escaped. Each row ends with a line feed."""
-    lines = []
-    for row in rows:
-        # Before Python 3.13, a cell with a carriage return is quoted only if lines end with one.
-        # Without quotes, the rest of that cell would begin a row, and could be a formula.
-        line = io.StringIO()
-        csv.writer(line, lineterminator="\r\n").writerow(map(escape_formula, row))
-        lines.append(line.getvalue().removesuffix("\r\n") + "\n")
-    return "".join(lines)
+    text = io.StringIO()
+    csv.writer(text, lineterminator="\n").writerows(map(escape_formula, row) for row in rows)
+    return text.getvalue()
 
 
 def unescape_formula(cell: str) -> str:

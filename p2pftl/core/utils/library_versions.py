@@ -14,29 +14,6 @@ from pathlib import Path
 from typing import Any
 
 
-def is_exporting() -> bool:
-    """Return whether `torch.export.export(strict=False)` is tracing the calling code."""
-    import torch
-
-    if hasattr(torch.compiler, "is_exporting"):
-        return torch.compiler.is_exporting()
-    # In torch 2.6, `torch.compile` sets both flags, and such an export only the first.
-    return torch.compiler.is_compiling() and not torch.compiler.is_dynamo_compiling()
-
-
-def disable_tensor_float_32() -> None:
-    """Make a GPU compute matrix products and convolutions in full float32 precision."""
-    import torch
-
-    backends: Any = torch.backends
-    backends.cudnn.allow_tf32 = False  # torch.export fails unless this agrees with `conv`
-    if hasattr(backends.cudnn, "conv"):  # since torch 2.9
-        backends.cudnn.conv.fp32_precision = "ieee"
-        backends.cuda.matmul.fp32_precision = "ieee"
-    else:
-        backends.cuda.matmul.allow_tf32 = False
-
-
 def list_cpu_features() -> set[str]:
     """Return this processor's instruction sets, such as "avx512_bf16", as far as they are known."""
     import torch

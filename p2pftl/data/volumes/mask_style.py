@@ -2,10 +2,9 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Literal, get_args
+from typing import Annotated, Literal, TypedDict, get_args
 
 from annotated_types import Interval, Len
-from typing_extensions import TypedDict
 
 from p2pftl.data.volumes.picture_masks import list_written_labels, parse_label
 

@@ -133,7 +133,7 @@ class Listener:
         for connection, handler in held[:-MAX_CONNECTIONS_PER_SITE]:
             shut_down_socket(connection)
             if handler.transport:  # it may have paused reading
-                abort_transport(handler.transport)
+                handler.transport.abort()
         self._admitted[certificate] = dict(held[-MAX_CONNECTIONS_PER_SITE:])
 
 
@@ -154,13 +154,6 @@ async def close_sockets(sockets: Collection[socket.socket]) -> None:
         async with asyncio.timeout(CLOSING_SECONDS):
             while list_open_sockets(sockets):
                 await asyncio.sleep(0.001)
-
-
-def abort_transport(transport: asyncio.Transport) -> None:
-    """Abort a TLS connection immediately, without waiting for the peer."""
-    # Python 3.11.2 (Debian 12) raises AttributeError if the transport was closed twice.
-    with suppress(AttributeError):
-        transport.abort()
 
 
 def get_certificate(transport: asyncio.BaseTransport | None) -> bytes:

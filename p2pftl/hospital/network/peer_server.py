@@ -30,7 +30,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.hospital.membership.cards import SiteCard
 from p2pftl.hospital.membership.certificates import make_tls_context
 from p2pftl.hospital.membership.proposals import MAX_FILE_BYTES, MAX_HEAD_BYTES, ProposalStore
-from p2pftl.hospital.network.listener import Listener, abort_transport, get_certificate
+from p2pftl.hospital.network.listener import Listener, get_certificate
 from p2pftl.hospital.network.spool import MessageId, QuotaExceeded
 from p2pftl.hospital.network.status import MAX_SWAP_BYTES, SWAP_PAUSE_FACTOR, Swap
 from p2pftl.hospital.network.transport_state import (
@@ -115,7 +115,7 @@ class PeerServer:
         transports = [connection.transport for connection in connections]
         await self._runner.cleanup()
         for transport in filter(None, transports):
-            abort_transport(transport)  # it may have paused reading, and miss the shutdown below
+            transport.abort()  # it may have paused reading, and miss the shutdown below
         if self._listener:
             await self._listener.close_connections()
 

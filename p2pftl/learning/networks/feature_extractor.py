@@ -14,7 +14,6 @@ from torch.nn.functional import pad
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.core.utils.library_versions import is_exporting
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec
 from p2pftl.learning.networks.backbones import build_backbone
 from p2pftl.learning.networks.custom_model import build_custom_module, choose_normalisation
@@ -72,7 +71,7 @@ class FeatureExtractor(nn.Module):
             # Layers without padding lose a row, which would shift the levels against each other.
             lost = math.ceil(int(images.shape[-1]) / stride) - int(output.shape[-1])
             maps.append(pad(output, (0, lost, 0, lost)) if lost else output)
-            if is_exporting():  # torch.export cannot trace an exception
+            if torch.compiler.is_exporting():  # torch.export cannot trace an exception
                 maps[-1] = maps[-1].clone()  # what is left of the network may work in place
             elif len(maps) == len(self.levels):
                 raise _LastMapReachedError

@@ -23,6 +23,7 @@ from typing import (
     Any,
     Literal,
     NotRequired,
+    TypedDict,
     cast,
     get_args,
     get_origin,
@@ -41,7 +42,6 @@ from pydantic import (
     with_config,
 )
 from pydantic_core import CoreSchema, PydanticCustomError, core_schema, to_jsonable_python
-from typing_extensions import TypedDict  # pydantic refuses that of `typing` before Python 3.12
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, suggest_name

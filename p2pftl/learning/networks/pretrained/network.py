@@ -14,7 +14,6 @@ from torch.nn.functional import interpolate, layer_norm
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.core.utils.library_versions import is_exporting
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.networks.backbones import HEAD_STD
 from p2pftl.learning.networks.custom_model import check_input_channels
@@ -232,7 +231,7 @@ class PretrainedNetwork(GroupedNetwork):
 
     def _embed_slices(self, images: Tensor) -> Tensor:
         # An exporter cannot trace a pass that stops early.
-        if not (self._has_own_embedding or is_exporting()):
+        if not (self._has_own_embedding or torch.compiler.is_exporting()):
             return torch.cat(self._read_levels(images, self.levels, self._summarize_level), 1)
         own, parts = self._run_backbone(images, self.levels, self._summarize_level)
         return torch.cat([*parts, pool_feature_map(own)] if self._has_own_embedding else parts, 1)
