@@ -9,21 +9,18 @@ from __future__ import annotations
 import math
 import mmap
 import os
-import resource
 import tempfile
 import time
 import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.state_codec import pack_state, unpack_state
 
 Array = npt.NDArray[Any]
@@ -32,7 +29,6 @@ ALIGNMENT = 64  # bytes
 MAPPED_FROM = 2**18  # bytes; smaller files are faster to read than to map
 CLOCK_TICK = 0.02  # seconds; two writes within one tick can get the same change time
 _LENGTH_BYTES = 4
-_SPARE_FILES = 16
 # Inode and change time of each large entry when this process verified its checksums, by path.
 _verified_versions: dict[str, tuple[int, int]] = {}
 
@@ -121,24 +117,8 @@ def _reserve_disk_space(file: BinaryIO, size: int) -> None:
 
 def _map_file(file: BinaryIO, access: int) -> mmap.mmap:
     """Memory-map a whole file. The mapping stays valid after the file is closed or deleted."""
-    # The system assigns the lowest free descriptor, so a high number means that few are left.
-    if file.fileno() > _allow_many_open_files() - _SPARE_FILES:
-        problem = "the limit on open files is too low, because each volume needs an open file"
-        fix = "raise ulimit -Hn"
-        raise UsageError(codes.FILE_NOT_ACCESSIBLE, problem, fix=fix)
-    return mmap.mmap(file.fileno(), 0, access=access)
-
-
-@cache
-def _allow_many_open_files() -> int:
-    """Raise the soft limit on open files to the hard limit, and return the new limit.
-
-    Before Python 3.13, each memory map keeps a file descriptor open.
-    """
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    # With a descriptor for each mapping, many volumes would reach the limit on open files.
+    return mmap.mmap(file.fileno(), 0, access=access, trackfd=False)
 
 
 def _read_head(file: BinaryIO) -> dict[str, Any]:

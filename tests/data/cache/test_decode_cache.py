@@ -16,6 +16,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import numpy as np
+import psutil
 import pytest
 from PIL import Image
 from typer.testing import CliRunner
@@ -256,6 +257,17 @@ def test_cache_command_lists_and_clears_entries_but_keeps_unrelated_files(
     call("clear")
     assert [path for path in cache.rglob("*") if path.is_file()] == [foreign]
     assert len([*Path(source.path).rglob("*.dcm")]) == 8
+
+
+def test_mapped_entries_stay_readable_without_open_files(tmp_path: Path) -> None:
+    file = tmp_path / "entry"
+    pixels = np.ones(entry_file.MAPPED_FROM, np.uint8)
+    file.write_bytes(b"".join(entry_file.pack_entry({}, {"pixels": pixels})))
+    entry = entry_file.read_entry(str(file))
+    assert entry is not None
+    assert str(file) not in [opened.path for opened in psutil.Process().open_files()]
+    file.unlink()
+    np.testing.assert_array_equal(entry[1]["pixels"], pixels)
 
 
 def test_large_entry_is_verified_once_and_again_after_a_change(
