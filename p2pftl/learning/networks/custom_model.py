@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 import traceback
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
@@ -44,7 +45,7 @@ def build_custom_module(spec: CustomModelSpec, classes: int | None) -> nn.Module
     """
     build = _find_builder(spec)
     arguments = json.loads(spec.arguments)
-    signature = inspect.signature(build)
+    signature = read_signature(build)
     parameters = signature.parameters
     # Pass the number of classes under a conventional name, unless the scenario sets it.
     wanted = next((key for key in CLASSES_ARGUMENTS if key in parameters), None)
@@ -69,6 +70,14 @@ def build_custom_module(spec: CustomModelSpec, classes: int | None) -> nn.Module
             fix="name a subclass of nn.Module, or a function that returns an nn.Module",
         )
     return network
+
+
+def read_signature(factory: Callable[..., object]) -> inspect.Signature:
+    """Return the signature of a network's class or function, without evaluating its annotations.
+
+    Annotations may use names that are imported only under `TYPE_CHECKING`.
+    """
+    return inspect.signature(factory, annotation_format=Format.STRING)
 
 
 def _find_builder(spec: CustomModelSpec) -> Callable[..., object]:

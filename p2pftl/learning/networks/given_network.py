@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -15,7 +14,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.plugins.fingerprints import compute_fingerprint
 from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH
 from p2pftl.learning.networks.copying import copy_module
-from p2pftl.learning.networks.custom_model import CLASSES_ARGUMENTS
+from p2pftl.learning.networks.custom_model import CLASSES_ARGUMENTS, read_signature
 
 
 def make_network_builder(model: Any, argument: str) -> tuple[Callable[[int], nn.Module], str]:
@@ -63,7 +62,7 @@ def _find_classes_argument(factory: Any) -> str | None:
     """Return the name of the argument that takes the number of classes, None if there is none."""
     if isinstance(factory, partial) and factory.keywords.keys() & CLASSES_ARGUMENTS:
         return None
-    parameters = inspect.signature(factory).parameters.values()
+    parameters = read_signature(factory).parameters.values()
     named = [p for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
     # Prefer a conventional name, then the first required argument, then **kwargs.
     keys = [key for key in CLASSES_ARGUMENTS if key in {p.name for p in named}]
