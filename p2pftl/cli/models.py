@@ -27,7 +27,6 @@ class ExportFormat(StrEnum):
     """File format of an exported model."""
 
     torch = "torch"
-    torchscript = "torchscript"
     onnx = "onnx"
     safetensors = "safetensors"
 
@@ -312,7 +311,7 @@ def export(
     ] = "",
     trust: Trust = False,
 ) -> int:
-    """Export models (PyTorch, TorchScript, ONNX), or curves to a tracker."""
+    """Export models (PyTorch, ONNX), or curves to a tracker."""
     if uri and to is not TrackerName.mlflow:
         raise UsageError(
             codes.INVALID_OPTIONS, "--uri is for MLflow only", fix="give --to mlflow, or no --uri"

@@ -251,7 +251,7 @@ class Model:
         The exported model is checked against the predictions that the run recorded.
 
         Args:
-            format: torch (a program of `torch.export`), torchscript or onnx
+            format: torch (a program of `torch.export`) or onnx
             out: output folder; None for the folder of the model file
 
         Raises:

@@ -131,13 +131,6 @@ def _convert_to_torch(network: nn.Module, example: Inputs, model: TrainedModel) 
     return content.getvalue(), program.module()
 
 
-def _convert_to_torchscript(network: nn.Module, example: Inputs, model: TrainedModel) -> Conversion:
-    traced = torch.jit.trace(network, example, check_trace=False)  # type: ignore[no-untyped-call]
-    content = io.BytesIO()
-    torch.jit.save(traced, content, {f"{CARD_KEY}.json": json.dumps(model.card)})
-    return content.getvalue(), traced
-
-
 def _convert_to_onnx(network: nn.Module, example: Inputs, model: TrainedModel) -> Conversion:
     import onnxruntime  # an optional dependency
 
@@ -180,7 +173,6 @@ def _silence_converters() -> Iterator[None]:
 
 FORMATS: dict[str, tuple[str, Callable[[nn.Module, Inputs, TrainedModel], Conversion]]] = {
     "torch": (".pt2", _convert_to_torch),
-    "torchscript": (".pt", _convert_to_torchscript),
     "onnx": (".onnx", _convert_to_onnx),
     "safetensors": (".safetensors", _convert_to_safetensors),
 }

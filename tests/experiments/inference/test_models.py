@@ -273,7 +273,7 @@ def test_documented_inference_snippet_works_without_p2pftl_installed(
 @pytest.mark.filterwarnings(
     "ignore::DeprecationWarning", "ignore::FutureWarning", "ignore::UserWarning"
 )
-@pytest.mark.parametrize("format", ["torch", "torchscript", slow("onnx")])
+@pytest.mark.parametrize("format", ["torch", slow("onnx")])
 def test_exported_model_matches_original_outputs_and_includes_class_names(
     run: p2pftl.Run, tmp_path: Path, format: str
 ) -> None:
@@ -285,30 +285,28 @@ def test_exported_model_matches_original_outputs_and_includes_class_names(
         session = pytest.importorskip("onnxruntime").InferenceSession(file)
         answers = torch.from_numpy(session.run(["outputs"], {"images": images.numpy()})[0])
         extra["p2pftl.json"] = session.get_modelmeta().custom_metadata_map["p2pftl"]
-    elif format == "torch":
-        answers = torch.export.load(file, extra_files=extra).module()(images)
     else:
-        answers = torch.jit.load(file, _extra_files=extra)(images)
+        answers = torch.export.load(file, extra_files=extra).module()(images)
     torch.testing.assert_close(answers, run.twin("ct-02").model()(images), atol=1e-5, rtol=0)
     assert json.loads(extra["p2pftl.json"])["classes"] == ["clear", "lesion"]
 
 
 class Moody(torch.nn.Module):
-    """A network that tracing gets wrong: it keeps the branch of the traced batch."""
+    """A network that tracing gets wrong: it takes another branch while it is traced."""
 
     def __init__(self, classes: int) -> None:
         super().__init__()
         self.head = torch.nn.Linear(32 * 32, classes)
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
-        return self.head(images.flatten(1)) * (1 if len(images) == 2 else 2)
+        return self.head(images.flatten(1)) * (2 if torch.compiler.is_exporting() else 1)
 
 
 def test_export_writes_no_file_when_traced_outputs_differ(pictures: Path, tmp_path: Path) -> None:
     run = train(tmp_path, describe_pictures(pictures), model=Moody)
     with pytest.raises(P2pftlError, match=r"E620.*would change the model's predictions"):
-        run.twin("ct-01").export("torchscript")
-    assert not list(tmp_path.rglob("*.pt"))
+        run.twin("ct-01").export("torch")
+    assert not list(tmp_path.rglob("*.pt2"))
     alone = shutil.copy(
         tmp_path / "models/ct-01.safetensors", tmp_path.parent / "alone.safetensors"
     )

@@ -97,7 +97,7 @@ def test_export_is_verified_against_outputs_recorded_during_training(
     twin = run.twin("ct-01")
     next(twin.model().parameters()).data *= 2
     with pytest.raises(P2pftlError, match=r"E620.*would change the model's predictions"):
-        twin.export("torchscript", tmp_path)
+        twin.export("torch", tmp_path)
 
 
 class Sampling(nn.Module):
@@ -119,7 +119,7 @@ def test_stochastic_model_loads_with_output_check_skipped(pictures: Path, tmp_pa
 def test_export_error_names_unwritable_output_folder(run: p2pftl.Run, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(P2pftlError, match=r"E510.*file/below"):
-        run.twin("ct-01").export("torchscript", tmp_path / "file/below")
+        run.twin("ct-01").export("torch", tmp_path / "file/below")
 
 
 def test_corrupt_run_summary_raises_and_is_repaired_by_resume(
@@ -165,8 +165,6 @@ def load_export(file: Path) -> Callable[[Tensor], Any]:
     """Return an exported file as a function, as docs/how-to/predict.md loads it."""
     if file.suffix == ".pt2":
         return torch.export.load(file).module()
-    if file.suffix == ".pt":
-        return torch.jit.load(file)
     session = pytest.importorskip("onnxruntime").InferenceSession(file)
 
     def answer(images: Tensor) -> Any:
@@ -207,6 +205,6 @@ def test_every_export_format_reproduces_test_score_of_run(
     run = train(tmp_path / "run", **describe_task(task, pictures, tmp_path))
     expected = run.summary["twins"]["ct-02"]["test"][SCORES[task]]
     assert expected > 0.05
-    for format in ("torchscript", "torch", "onnx"):
+    for format in ("torch", "onnx"):
         scores = score_export(task, run, load_export(run.twin("ct-02").export(format)))
         assert scores[SCORES[task]] == pytest.approx(expected, abs=1e-4), format

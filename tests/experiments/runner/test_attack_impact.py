@@ -265,7 +265,7 @@ def test_distilling_from_attacker_marks_run_as_degraded(tmp_path: Path) -> None:
 def test_export_warns_that_model_comes_from_attacked_run(tmp_path: Path) -> None:
     attacks = [{"use": "backdoor", "twins": ["ct-01"]}, {"use": "sign_flip", "twins": ["ct-02"]}]
     run = run_attack(tmp_path / "run", attacks=attacks, rounds=3, models="all", aggregator="nnm")
-    command = ["export", str(run.path), "--twin", "ct-05", "--format", "torchscript", "--trust"]
+    command = ["export", str(run.path), "--twin", "ct-05", "--format", "torch", "--trust"]
     printed = CliRunner().invoke(app, command).stdout
     assert re.search("note .*scripted: ct-01 .*backdoor", printed)
     assert re.search("note suspected .*: ct-02", printed)

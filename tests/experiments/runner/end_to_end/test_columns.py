@@ -124,7 +124,7 @@ def test_invalid_covariate_or_subgroup_column_is_rejected(table, tmp_path, setti
 @pytest.mark.slow
 def test_covariate_model_supports_export_and_saliency_report(run, tmp_path):
     assert CliRunner().invoke(app, ["report", str(run.path), "--images"]).exit_code == 0
-    for format in ("torchscript", "safetensors", "onnx"):  # each is checked against the run
+    for format in ("torch", "safetensors", "onnx"):  # each is checked against the run
         run.twin("ct-01").export(format, tmp_path)
 
 

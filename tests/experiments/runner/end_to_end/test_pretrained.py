@@ -96,7 +96,7 @@ def test_twin_saves_only_trained_parameters_and_export_is_self_contained(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("format", ["torch", "torchscript", "onnx"])
+@pytest.mark.parametrize("format", ["torch", "onnx"])
 @pytest.mark.parametrize("library", ["timm", "transformers"])
 def test_lora_model_with_ct_windows_and_resizing_can_be_exported(
     folder: Path, library: str, format: str

@@ -144,6 +144,6 @@ def test_model_is_exported_without_the_encoder_files(tmp_path: Path) -> None:
     run_with_encoder(tmp_path)
     (tmp_path / "encoder").rename(tmp_path / "gone")
     model = load_model(tmp_path / MODEL)
-    files = [export_model(model, kind, tmp_path)[0] for kind in ("torch", "onnx", "torchscript")]
+    files = [export_model(model, kind, tmp_path)[0] for kind in ("torch", "onnx")]
     images = torch.rand(5, 5, 16, 24)
     torch.testing.assert_close(torch.export.load(files[0]).module()(images), model.network(images))
