@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from scipy.special import ndtr
-from scipy.stats import kstest
+from scipy.stats import kstest, norm
 from sklearn.metrics import roc_auc_score
 
 from p2pftl.gossip_lda.private import statistics as private
@@ -40,7 +40,7 @@ def test_noise_calibration_matches_analytic_gaussian_mechanism(
 
 def test_unseeded_dp_noise_is_discretised_gaussian_and_uncorrelated() -> None:
     first, second = (add_noise(np.full(4000, np.pi), 2.0) for _ in range(2))
-    assert kstest(first, "norm", (np.pi, 2.0)).pvalue > 1e-6
+    assert kstest(first, norm(np.pi, 2.0).cdf).pvalue > 1e-6
     assert not (first % GRID).any()
     assert abs(np.corrcoef(first, second)[0, 1]) < 0.1
 

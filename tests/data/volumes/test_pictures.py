@@ -331,14 +331,19 @@ def test_colour_that_jpeg_has_faded_is_no_further_label(tmp_path: Path) -> None:
     assert [*found.names.values()] == ["#0000ff"]
 
 
-@pytest.mark.parametrize("greys", [8, 256])
+@pytest.mark.parametrize("direction", [1, -1], ids=["dark first", "bright first"])
 def test_masks_of_the_best_jpeg_quality_with_own_palettes_give_one_structure(
-    tmp_path: Path, greys: int
+    tmp_path: Path, direction: int
 ) -> None:
     def encode(mask: Any) -> Image.Image:
         lossy = io.BytesIO()
         Image.fromarray(np.uint8(255) * (mask == 1)).save(lossy, "JPEG", quality=100)
-        return Image.open(lossy).quantize(greys)
+        # `Image.quantize` would merge the ripples since Pillow 13.1.
+        pixels = np.asarray(Image.open(lossy))
+        greys = np.unique(pixels)[::direction]
+        picture = Image.fromarray(np.uint8((pixels[..., None] == greys).argmax(2)))
+        picture.putpalette(np.repeat(greys, 3).tolist())
+        return picture
 
     cohort = read(start_source(write_pictures(tmp_path / "data", encode=encode)))
     assert cohort.structures == ("label 255",)

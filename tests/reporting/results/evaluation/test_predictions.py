@@ -58,7 +58,7 @@ def test_binary_metrics_and_curves_match_scikit_learn(positive, digits):
     assert metrics.auc(*answers.compute_precision_recall(positive)) == pytest.approx(
         precision, 1e-4
     )
-    observed, stated = calibration_curve(true, scores, n_bins=5)
+    observed, stated = calibration_curve(true, scores, n_bins=5, strategy="uniform")
     bins = list(answers.compute_calibration())
     assert [one[0] for one in bins] == pytest.approx(stated)
     assert [one[2].value for one in bins] == pytest.approx(observed)
