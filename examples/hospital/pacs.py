@@ -132,7 +132,8 @@ class BuiltInPacs(Pacs):
         self._arrivals: deque[str] = deque()
         receiver = AE(TITLE)
         receiver.require_calling_aet = [*self.scanners, self.node.title]
-        for kind in (Verification, *(c.abstract_syntax for c in AllStoragePresentationContexts)):
+        stored = filter(None, (c.abstract_syntax for c in AllStoragePresentationContexts))
+        for kind in (Verification, *stored):
             receiver.add_supported_context(kind, ALL_TRANSFER_SYNTAXES)
         handlers: list[Any] = [(evt.EVT_C_STORE, self._store)]
         receiver.start_server((HOST, self.address.port), block=False, evt_handlers=handlers)

@@ -152,7 +152,9 @@ def count_elements(ranges: Ranges) -> int:
     return sum(stop - start for start, stop in ranges)
 
 
-def gather_ranges(vector: Vector, ranges: Ranges) -> Vector:
+def gather_ranges[Scalar: np.generic](
+    vector: npt.NDArray[Scalar], ranges: Ranges
+) -> npt.NDArray[Scalar]:
     """Return the elements in `ranges` as one vector.
 
     It is `vector` itself if the ranges cover it, else a copy.

@@ -120,4 +120,5 @@ class TwinScanner(AcquisitionSettings):
         """Return the settings of the simulated scanner, with defaults for those not given."""
         names = (item.name for item in fields(AcquisitionSettings))
         given = {name: value for name in names if (value := getattr(self, name)) is not None}
-        return AcquisitionSettings(**given | {"kernels": kernels})
+        given["kernels"] = kernels
+        return AcquisitionSettings(**given)

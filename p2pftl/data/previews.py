@@ -117,7 +117,7 @@ def _draw_case(cohort: Cohort | VolumeCohort, row: int, classes: Sequence[str]) 
     image = np.asarray(_draw_image(cohort, row).convert("RGB").resize((TILE_SIDE, TILE_SIDE)))
     if isinstance(cohort, BoxCohort):
         boxes = cohort.boxes[row] * np.float32(TILE_SIDE / cohort.pixels.shape[-1])
-        colours = {kind: _get_colour(kind - 1) for kind in np.unique(cohort.kinds[row])}
+        colours = {kind: _get_colour(kind - 1) for kind in np.unique(cohort.kinds[row]).tolist()}
         layers = [(boxes[cohort.kinds[row] == kind], rgb) for kind, rgb in colours.items()]
         image = draw_box_frames(np.asarray(image / 255, np.float32), layers)
         caption = [(classes[kind], rgb) for kind, rgb in colours.items()] or [("no box", WHITE)]

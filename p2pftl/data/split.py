@@ -417,7 +417,8 @@ def _group_by_class(patients: Patients) -> dict[int, list[str]]:
 
 
 def _shuffle(keys: Sequence[str], seed: int, *purpose: str | int) -> list[str]:
-    return [keys[i] for i in make_generator(seed, "split", *purpose).permutation(len(keys))]
+    order = make_generator(seed, "split", *purpose).permutation(len(keys))
+    return [keys[i] for i in order.tolist()]
 
 
 def interleave_classes(patients: Patients, seed: int, *purpose: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated, Protocol
 
@@ -56,10 +57,11 @@ class StoredScan:
     def fill_from(self, other: StoredScan) -> StoredScan:
         """Return these settings, with the unknown ones taken from `other`."""
         known = {name: value for name, value in vars(self).items() if value}
-        return replace(other, **known | {"kernels": self.kernels + other.kernels})
+        known["kernels"] = self.kernels + other.kernels
+        return replace(other, **known)
 
 
-class Rescanner(Protocol):
+class Rescanner(Hashable, Protocol):
     """A change of scan settings, which a reader applies before it resamples an image."""
 
     def apply(self, hu: Image, scan: StoredScan) -> Image:

@@ -125,5 +125,5 @@ def _test_errors(errors: Floats, targets: Floats, covariance: Floats) -> float:
     values, vectors = np.linalg.eigh(covariance)
     is_kept = values > RANK_TOLERANCE * np.abs(values).max()
     explained = np.square(design @ coefficients @ vectors[:, is_kept]) / values[is_kept]
-    freedom = rank * is_kept.sum()
+    freedom = int(rank * is_kept.sum())
     return float((explained.sum() - freedom) / np.sqrt(2 * max(freedom, 1)))

@@ -171,7 +171,7 @@ class Krum(RobustAggregator):
         squares = measure_all_distances(models) ** 2
         # Column 0 of the sorted rows is each model's distance from itself.
         nearest = np.sort(squares)[:, 1 : len(models) - self.attackers - 1]
-        return average_selected_models(models, [nearest.sum(axis=1).argmin()])
+        return average_selected_models(models, [int(nearest.sum(axis=1).argmin())])
 
 
 @dataclass(frozen=True)

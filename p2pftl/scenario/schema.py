@@ -554,7 +554,9 @@ class Scenario:
     def all_metrics(self) -> MetricSet:
         """All metrics of the run: the task's metrics on each test set, plus any extra metrics."""
         has_one_test = self.runs_at_live_site or self.data.folds == "sites"
-        tests = () if isinstance(self.data.source, Domains) or has_one_test else ("own",)
+        tests: tuple[str, ...] = (
+            () if isinstance(self.data.source, Domains) or has_one_test else ("own",)
+        )
         if self.data.left_out_sites:
             tests = (*tests, "left_out")
         lead = "" if self.evaluate.lead in ("auto", "all") else self.evaluate.lead

@@ -313,7 +313,7 @@ class Absences(ScheduledIncident):
         while start < self.until:
             stop = min(start + self.length, self.until)
             count = math.floor(self.share * len(names) + generator.random())
-            for index in generator.permutation(len(names))[:count]:
+            for index in generator.permutation(len(names))[:count].tolist():
                 spans = ends[names[index]]
                 if spans and spans[-1][1] == start:
                     spans[-1] = spans[-1][0], stop

@@ -123,7 +123,7 @@ def compare_heads(
     suspects: SuspectRule | None = None,
 ) -> dict[str, Any]:
     """Cross-validate the heads of the honest sites. The last sites are the `forgers`."""
-    honest = sites.max() + 1 - len(forgers)
+    honest = int(sites.max()) + 1 - len(forgers)
     fold_of = deal_patients(images, sites, folds, "folds")
     scores = np.zeros((len(HEADS), len(sites)))
     acts = []

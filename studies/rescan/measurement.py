@@ -82,7 +82,9 @@ def find_spots(hu: Image) -> list[tuple[int, int]]:
     blobs = np.where(is_lung, ndimage.gaussian_filter(hu, 2) - around, 0)
     is_peak = (blobs == ndimage.maximum_filter(blobs, 15)) & (blobs > 20)
     peaks = np.argwhere(is_peak[HALF:-HALF, HALF:-HALF]) + HALF
-    return sorted(((row, column) for row, column in peaks), key=lambda at: -blobs[at])[:PATCHES]
+    return sorted(((row, column) for row, column in peaks.tolist()), key=lambda at: -blobs[at])[
+        :PATCHES
+    ]
 
 
 def write_patches(

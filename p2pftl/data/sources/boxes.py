@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
-from typing import Annotated, ClassVar, Literal, NamedTuple, cast
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, cast
 
 import numpy as np
 from annotated_types import Ge, Interval
@@ -188,7 +188,7 @@ class DicomBoxes(DicomSource, FileSource):
         spacings = spacings if all(header.spacing for header in headers) else ()
         kinds = tuple(np.ones(len(own.found), np.int64) for own in boxes)
         placements = tuple(SlicePlacement.from_header(header, self.size) for header in headers)
-        described = vars(cohort) | {"labels": label_images(kinds)}
+        described: dict[str, Any] = vars(cohort) | {"labels": label_images(kinds)}
         return BoxCohort(
             **described,
             boxes=tuple(own.found for own in boxes),

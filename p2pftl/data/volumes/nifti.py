@@ -122,7 +122,7 @@ def _read_voxels(image: Any, path: Path) -> Array:
     nibabel alone stops reading before the checksum, and so would accept damaged data.
     """
     if path.suffix.lower() != ".gz":
-        return np.asanyarray(image.dataobj)
+        return np.asarray(image.dataobj)
     with gzip.open(path) as file:
         voxels: Array = np.asanyarray(type(image).from_stream(file).dataobj)
         while file.read(2**20):

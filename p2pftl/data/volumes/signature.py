@@ -59,7 +59,7 @@ def _find_body_threshold(voxels: Array) -> float:
 def _count_body_voxels(voxels: Array, threshold: float) -> tuple[Array, Array, Array]:
     """Count the voxels above `threshold` in each slice, each row and each column."""
     by_slice = []
-    by_pixel = np.zeros(voxels.shape[1:], np.int32)
+    by_pixel: Array = np.zeros(voxels.shape[1:], np.int32)
     for image in voxels:
         is_body = image > threshold
         by_slice.append(np.count_nonzero(is_body))

@@ -116,7 +116,9 @@ class CandidatePatients:
             ends = np.cumsum(list(map(len, patients)) if by_patient else [1] * len(rows))
             mechanism = replace(
                 self.mechanism,
-                units=tuple(map(tuple, np.split(np.arange(len(rows)), ends[:-1]))),
+                units=tuple(
+                    tuple(unit.tolist()) for unit in np.split(np.arange(len(rows)), ends[:-1])
+                ),
                 sampling_rate=min(1.0, training_config.batch / len(rows)),
             )
             source = NoiseSource(key)

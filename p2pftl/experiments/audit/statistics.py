@@ -131,7 +131,8 @@ def bound_epsilon(members: Scores, others: Scores, delta: float, risk: float) ->
     def lower_confidence_bound(successes: npt.NDArray[np.bool_]) -> Scores:
         count = successes.sum(0)
         trials = len(successes)
-        return np.where(count, beta.ppf(level, np.maximum(count, 1), trials - count + 1), 0.0)
+        limits = beta.ppf(level, np.maximum(count, 1), trials - count + 1)
+        return np.asarray(np.where(count, limits, 0.0))
 
     true_positive = lower_confidence_bound(members[:, None] > THRESHOLDS)
     true_negative = lower_confidence_bound(others[:, None] <= THRESHOLDS)

@@ -453,7 +453,7 @@ def _restore_slice_boxes(header: SliceHeader, size: int, boxes: Boxes) -> Boxes:
 
 def _restore_image_boxes(sides: tuple[int, int], size: int, boxes: Boxes) -> Boxes:
     """Rescale boxes from the network's input size to the original image's (width, height)."""
-    return (boxes / size * (sides * 2)).astype(np.float32)
+    return np.asarray(boxes / size * (sides * 2), np.float32)
 
 
 def read_input_batches(

@@ -106,7 +106,7 @@ class _SiteProblem:
         """Return the logits of a result of `fit_head` minus its held-out logits, [N, classes]."""
         solution = replace(self.alone, coefficients=head[0].T @ self.to_scores)
         held_out = compute_held_out_scores(_ShrunkRidge(solution, solver), rows, is_fitted)
-        return (solution.compute_scores(rows.embeddings) - held_out) @ self.to_logits
+        return np.asarray((solution.compute_scores(rows.embeddings) - held_out) @ self.to_logits)
 
     def _compute_residuals(self, prior: LinearHead) -> Floats:
         return np.asarray(self.targets - self.rows @ prior[0].T @ self.to_scores)

@@ -173,4 +173,4 @@ def _bet_on_fall(series: ScoreSeries, expected: Floats) -> tuple[Floats, int]:
     unstaked = MEDIAN_START / (MEDIAN_START + np.append(0, series.rows + 1))
     log_stakes = np.log(np.outer(STAKES, -np.diff(unstaked))) - (growth - log_factors)
     log_wealth = np.logaddexp.reduce(growth + np.logaddexp.accumulate(log_stakes, 1))
-    return log_wealth, int((growth[:, -1:] + log_stakes).max(0).argmax())
+    return np.asarray(log_wealth), int((growth[:, -1:] + log_stakes).max(0).argmax())

@@ -139,7 +139,7 @@ def _hash_file(secret: bytes, name: str, file: Path) -> Iterator[bytes]:
     )
     content = b""
     with suppress(DataError, OSError), open_file(file, "", FILE_CAP) as stream:
-        content = hashlib.file_digest(stream, "sha256").digest()  # type: ignore[arg-type]
+        content = hashlib.file_digest(stream, "sha256").digest()  # type: ignore[call-overload]
     if content:
         yield compute_keyed_hash(secret, b"content", key + content)
 

@@ -103,7 +103,7 @@ def compute_factor(moments: Moments, rows: float) -> Factor:
     scatter *= scales
     scatter *= scales[:, None]
     upper, order, rank, _ = dpstrf(scatter.T, tol=RANK_TOLERANCE, overwrite_a=True)
-    rank = max(0, min(rank, int(rows) - np.count_nonzero(counts)))
+    rank = max(0, min(rank, int(rows) - int(np.count_nonzero(counts))))
     order -= 1  # LAPACK counts from 1
     pivots = order[:rank].astype(np.uint32)
     columns = _invert_permutation(order)[_order_columns(pivots, len(order))]

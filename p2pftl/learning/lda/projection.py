@@ -38,7 +38,7 @@ class Projection:
 
     def project(self, embeddings: Floats) -> Floats:
         """Project embeddings [images, width] to [images, axes]."""
-        return (embeddings - self.mean) @ self.matrix
+        return np.asarray((embeddings - self.mean) @ self.matrix)
 
     def to_bytes(self) -> bytes:
         """Return the projection as a safetensors file."""

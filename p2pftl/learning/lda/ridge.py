@@ -182,14 +182,15 @@ class RidgeSolution:
 
         Embeddings [N, width] give scores [N, outputs].
         """
-        return embeddings @ self.coefficients + (self.target_mean - self.mean @ self.coefficients)
+        intercept = self.target_mean - self.mean @ self.coefficients
+        return np.asarray(embeddings @ self.coefficients + intercept)
 
     def convert_to_outputs(self, scores: Floats) -> Floats:
         """Convert raw ridge regression predictions to class logits or regression values.
 
         Both have the shape [N, outputs].
         """
-        return (scores - self.target_mean) @ self.output_map + self.output_bias
+        return np.asarray((scores - self.target_mean) @ self.output_map + self.output_bias)
 
 
 def fit_linear_discriminant(

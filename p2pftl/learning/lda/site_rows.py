@@ -135,7 +135,7 @@ class SiteRows:
         """Compute the same statistics as `compute_statistics`, with the scatter as a factor."""
         known = mask & (self.labels != UNKNOWN)
         rows_per_image = 1 if self.differences is None else 2
-        return compute_factor(self._compute_moments(known), rows_per_image * known.sum())
+        return compute_factor(self._compute_moments(known), rows_per_image * int(known.sum()))
 
     def _compute_moments(self, mask: RowMask) -> Moments:
         rows = self.embeddings if self.values is None else np.hstack((self.embeddings, self.values))
@@ -197,7 +197,7 @@ class SiteRows:
         if head is None:
             return np.zeros((len(self.labels), self.classes))
         with np.errstate(all="ignore"):
-            return self.embeddings @ head[0].T + head[1]
+            return np.asarray(self.embeddings @ head[0].T + head[1])
 
     def pool_outputs_per_case(self, outputs: Floats) -> Floats:
         """Pool per-image outputs into one prediction for each labelled series or study.
@@ -279,7 +279,8 @@ def compute_held_out_logits(
     counts = rows.get_fitting_sample_weights(is_fitted)
     for own in group_rows(rows.patients.tolist()):
         removed = np.bincount(rows.labels[own], counts[own], rows.classes)
-        logits[np.ix_(own, solution.counts < weight * (removed + 0.5))] = ABSENT_CLASS_BIAS
+        absent = np.flatnonzero(solution.counts < weight * (removed + 0.5))
+        logits[np.ix_(own, absent)] = ABSENT_CLASS_BIAS
     return logits
 
 
@@ -290,5 +291,5 @@ def _compute_influence(points: Floats, residuals: Floats) -> Floats:
     """
     count, width = points.shape
     if count <= width:
-        return points.T @ np.linalg.solve(np.eye(count) - points @ points.T, residuals)
+        return np.asarray(points.T @ np.linalg.solve(np.eye(count) - points @ points.T, residuals))
     return np.asarray(np.linalg.solve(np.eye(width) - points.T @ points, points.T @ residuals))

@@ -67,7 +67,7 @@ class BagObjective(NetworkObjective):
         bags = self._bags.rows
         parts = [part for rows in bags for part in np.split(rows, range(size, len(rows), size))]
         outputs = join_batches(iterate_outputs(self._layers, self.cohort, parts), len(self.cohort))
-        return outputs.double().numpy()[np.concatenate(bags).argsort()]
+        return np.asarray(outputs.double().numpy()[np.concatenate(bags).argsort()])
 
     def _choose_key_slices(self, rows: RowIndices) -> RowIndices:
         """Return the row, the pooling group and the label column of each slice, [3, B]."""

@@ -101,7 +101,7 @@ def compare_classifier_to_chance(
         values.append(test(table, alternative="greater").pvalue if sides[0].any() else 1.0)
     recall = np.mean([np.mean(predicted[truth == own] == own) for own in classes])
     measured = f"balanced accuracy {recall:.2f} against {1 / len(classes):.2f} by chance"
-    return _conclude(measured, recall - 1 / len(classes), values, np.sort(sizes)[-2])
+    return _conclude(measured, recall - 1 / len(classes), values, int(np.sort(sizes)[-2]))
 
 
 def compare_multilabel_to_chance(
@@ -307,7 +307,7 @@ def _compute_pooled_skill(
     confusions: Sequence[Sequence[Sequence[int]]],
 ) -> ChanceAdjustedAccuracy | None:
     has_common_classes = len(set(map(len, confusions))) == 1
-    return _compute_skill(np.sum(confusions, 0)) if has_common_classes else None
+    return _compute_skill(np.sum(confusions, 0).tolist()) if has_common_classes else None
 
 
 def _compute_skill(confusion: Sequence[Sequence[int]]) -> ChanceAdjustedAccuracy | None:

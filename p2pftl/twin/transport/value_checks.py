@@ -67,4 +67,4 @@ def _find_variances(layout: ParameterLayout, ranges: Ranges) -> npt.NDArray[np.i
     is_variance = np.zeros(layout.size, np.bool_)
     for name, kind, (start, stop) in zip(layout.names, layout.kinds, layout.spans, strict=True):
         is_variance[start:stop] = kind == "statistic" and name.endswith("running_var")
-    return np.flatnonzero(gather_ranges(is_variance, ranges))  # type: ignore[arg-type]
+    return np.flatnonzero(gather_ranges(is_variance, ranges))

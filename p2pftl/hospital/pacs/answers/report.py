@@ -54,7 +54,8 @@ class Findings:
 
 def preload_dicom_tables() -> None:
     """Preload highdicom's DICOM tables, which would otherwise delay the first result by 1 s."""
-    arguments = DerivedObjectIdentity().to_arguments() | {"sop_class_uid": ComprehensiveSRStorage}
+    arguments = DerivedObjectIdentity().to_arguments()
+    arguments["sop_class_uid"] = ComprehensiveSRStorage
     highdicom.SOPClass(generate_uid(), modality="SR", **arguments)
 
 
@@ -167,7 +168,9 @@ def _describe_finding(
         sr.TrackingIdentifier(_derive_uid(f"{label.instance} {number}"), f"finding {number}"),
         referenced_region=sr.ImageRegion(sr.GraphicTypeValues.POLYLINE, outline, reference),
         finding_type=_make_code(finding.name),
-        measurements=[sr.Measurement(*one) for one in values if one[1] is not None],
+        measurements=[
+            sr.Measurement(name, value, unit) for name, value, unit in values if value is not None
+        ],
     )
 
 

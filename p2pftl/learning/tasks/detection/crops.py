@@ -55,7 +55,7 @@ def _draw_centre(
     if choice >= 0.75 or not len(guides):
         return generator.uniform(0, size, 2)
     centre: np.ndarray = generator.choice(guides).reshape(2, 2).mean(0)
-    return centre + generator.uniform(-MAX_OFFSET, MAX_OFFSET, 2) * span
+    return np.asarray(centre + generator.uniform(-MAX_OFFSET, MAX_OFFSET, 2) * span)
 
 
 def _cut_crop(

@@ -91,7 +91,7 @@ def sample_patches(
     sources: list[int] = np.repeat(rows, count).tolist()
     corners = np.zeros((len(sources), 3), np.int64)
     transforms = np.zeros((len(sources), 2, 3)) if rotation or zoom > 1 else None
-    sizes = np.array([cohort.volumes[row].shape[1:] for row in sources])
+    sizes = np.array([cohort.volumes[row].shape[1:] for row in sources], np.int64)
     mirrored = []
     for number, row in enumerate(sources):
         corners[number] = _draw_corner(cohort, row, box, focus, generator)

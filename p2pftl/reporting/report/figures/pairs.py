@@ -214,7 +214,9 @@ class NetworkChart:
             group = [(count, edge) for count, edge in edges if bool(count) == is_used]
             widths = [choose_style(count)["linewidth"] for count, _ in group]
             lines = [[self.places[a], self.places[b]] for _, (a, b) in group]
-            style = choose_style(most if is_used else 0) | {"linewidth": widths or 1}
+            style: dict[str, Any] = choose_style(most if is_used else 0) | {
+                "linewidth": widths or 1
+            }
             axes.add_collection(LineCollection(lines, **style))
         # Add legend entries for the least and the most traffic, and for unused edges.
         carried = [count for count, _ in edges if count]

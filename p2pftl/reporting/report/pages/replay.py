@@ -113,7 +113,7 @@ class _ReplayBuilder:
         self.omissions.add(f"{limit:,} of {len(items):,} {noun}")
         # Every n-th item would favour the same twins in each round.
         chosen = make_generator(0, "replay", noun).choice(len(items), limit, replace=False)
-        return [items[index] for index in sorted(chosen)]
+        return [items[index] for index in sorted(chosen.tolist())]
 
     def _list_messages(self) -> list[tuple[int, int, float, float | None]]:
         """List sender, receiver, departure and arrival, which is None for a lost message."""

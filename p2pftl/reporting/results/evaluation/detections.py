@@ -139,8 +139,9 @@ class ScoredDetections:
         hits = self._estimate_hits(self.thresholds, None)
         if hits is None or hits.sizes is None:
             return None
-        kinds = np.unique(np.concatenate(self.truth.kinds))
-        by_image = np.mean([self._measure_influence(level, kind) for kind in kinds], axis=0)
+        kinds = np.unique(np.concatenate(self.truth.kinds)).tolist()
+        by_class = np.array([self._measure_influence(level, kind) for kind in kinds])
+        by_image = by_class.mean(axis=0)
         influence = np.asarray(np.bincount(self.patients, by_image), float)
         value = float(self.matched_boxes.precisions[level])
         min_size, max_size = hits.sizes

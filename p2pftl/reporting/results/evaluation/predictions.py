@@ -206,7 +206,7 @@ class PredictionTable:
 
     def count_confusion(self) -> Floats:
         """Return the confusion matrix [true, predicted], which sums to the number of images."""
-        return self.one_hot_labels.T @ self.predicted_fractions
+        return np.asarray(self.one_hot_labels.T @ self.predicted_fractions)
 
     def score_class(self, label: int) -> Estimates:
         """Return sensitivity, specificity, PPV, NPV and AUROC of one class against the rest."""

@@ -176,7 +176,7 @@ def _paint_ribs(
             rib = math.floor(ribs_above) - i  # number of the rib, the same at every level
             variation = 0.85 + 0.3 * ((rib * 37 + 11) % 10) / 10
             half = (15 + 7 * math.sin(math.pi * part)) * s * variation
-            where = canvas.get_pixel_region(cx, cy, half + 9)
+            where = canvas.get_pixel_region(cx, cy, half + 9)  # type: ignore[arg-type]
             angle = math.atan2(tangent[1], tangent[0])
             outline = ellipse_distance(
                 canvas.x[where], canvas.y[where], float(cx), float(cy), half, 4.4 * s, angle

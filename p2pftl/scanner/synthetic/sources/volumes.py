@@ -168,7 +168,7 @@ class SyntheticVolumes(SyntheticSource):
         order = [STRUCTURES[i] for i in generator.permutation(total)]
         return {
             twins[i]: [order[(place * count + k) % total] for k in range(count)]
-            for place, i in enumerate(generator.permutation(len(twins)))
+            for place, i in enumerate(generator.permutation(len(twins)).tolist())
         }
 
 
