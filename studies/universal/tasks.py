@@ -95,7 +95,7 @@ def _read_organs(folder: Path) -> Iterator[Example]:
         voxels = np.argwhere(mask)
         organs = mask[mask > 0]
         for organ in np.unique(organs):
-            for y, x, z in generator.permutation(voxels[organs == organ])[:2]:
+            for y, x, z in generator.permutation(voxels[organs == organ])[:2].tolist():
                 grey = np.interp(ct[..., z], (724, 1524), (0, 255))  # -300 to 500 HU
                 image = Image.fromarray(grey.astype(np.uint8))
                 yield image.crop((x - half, y - half, x + half, y + half)), organ, file.name

@@ -64,7 +64,8 @@ def cut_tiles(folder: Path, files: Iterable[str]) -> Iterator[Image.Image]:
         points = points[(np.abs(points[:, None] - centres).max(2) > 28).all(1)]
         is_bright = np.array(image)[points[:, 1], points[:, 0]] > 100
         plain = points[np.argsort(is_bright, kind="stable")][:20]
-        for x, y in [*plain, (centres[0] + generator.integers(-4, 5, 2)).astype(int)]:
+        nodule = (centres[0] + generator.integers(-4, 5, 2)).astype(int)
+        for x, y in np.vstack([plain, nodule]).tolist():
             yield image.crop((x - 16, y - 16, x + 16, y + 16))
 
 
