@@ -137,8 +137,9 @@ class DimseArchive:
 def _find(association: Association, request: Dataset) -> list[Dataset] | None:
     """Run a C-FIND query and return its matches, or None if a reply was lost.
 
-    On a busy machine the thread of an association can take the first reply, and drop it
-    (pynetdicom 3.0). The study or series would then be missing without any error.
+    On a busy machine the thread of an association can take one reply, and drop it (pynetdicom
+    3.0). If that reply is a match, the study or series would be missing without any error. If it
+    is the final status, the wait for it ends only with the connection or the time limit.
     """
     from pynetdicom import evt
 
@@ -152,6 +153,9 @@ def _find(association: Association, request: Dataset) -> list[Dataset] | None:
     for reply, match in association.send_c_find(request, FIND):
         if reply.get("Status") in _PENDING and match is not None:
             found.append(match)
+        elif "Status" not in reply and len(replies) > len(found):
+            association.abort()  # so that the next attempt does not use the ended connection
+            return None
         elif reply.get("Status") != SUCCESS:
             raise RequestFailed(f"C-FIND: {_describe_status(reply)}")
         if len(found) > MAX_MATCHES:

@@ -27,6 +27,7 @@ from p2pftl.hospital.pacs.intake.service import IntakeService
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
 from p2pftl.hospital.pacs.pull import feeder
 from p2pftl.hospital.pacs.pull.cohort import read_cohort
+from p2pftl.hospital.pacs.pull.dimse import FIND_ATTEMPTS
 from p2pftl.hospital.pacs.pull.feeder import InboxFeeder
 from p2pftl.hospital.pacs.pull.puller import StudyPuller
 from p2pftl.hospital.pacs.settings import ArchiveSettings, PacsSettings, ScannerRule
@@ -174,6 +175,28 @@ def test_pacs_pull_retries_query_when_response_is_dropped(
     monkeypatch.setattr(provider, "get_msg", lose_one)
     rig.add("1", 0)
     assert (rig.pull("AccessionNumber", "1"), len(dropped)) == ({}, 1)
+
+
+@only_dimse
+@pytest.mark.parametrize(("losses", "problems"), [(1, {}), (FIND_ATTEMPTS, {"1": "query"})])
+def test_pacs_pull_repeats_query_whose_final_response_is_dropped(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, losses: int, problems: dict[str, str]
+) -> None:
+    provider = pynetdicom.dimse.DIMSEServiceProvider
+    get_message = provider.get_msg
+    dropped = []
+
+    def lose_final_response(self: Any, block: bool = False) -> Any:
+        found = get_message(self, block)
+        if len(dropped) < losses and getattr(found[1], "Status", None) == 0x0000:
+            dropped.append(found)
+            return None, None  # as after the time limit
+        return found
+
+    monkeypatch.setattr(provider, "get_msg", lose_final_response)
+    rig.add("1", 0)
+    assert rig.pull("AccessionNumber", "1") == problems
+    assert len(dropped) == losses
 
 
 def test_pacs_pull_marks_series_with_corrupt_image_incomplete(rig: Rig) -> None:
