@@ -68,7 +68,8 @@ def test_live_models_match_simulation_despite_firewalls_and_clock_skew(
         site.host.drop_inbound()
         site.host.configure("mount -t tmpfs none /dev/shm")  # faketime names files by its pid
         (site.home / "sitecustomize.py").write_text(MEND_FAKETIME)
-        site.prefix = ["env", f"PYTHONPATH={site.home}:{ROOT}"]
+        # A wrong clock does not change the stored times of files, which show a copied site (E655).
+        site.prefix = ["env", "NO_FAKE_STAT=1", f"PYTHONPATH={site.home}:{ROOT}"]
         site.prefix += ["faketime", "-m", "--exclude-monotonic", "-f", offset]
     changes = {"rounds": 8, "pace": {"use": "synchronous", "deadline": 60}}
     changes["live"] = {"round_seconds": 5}
