@@ -33,6 +33,8 @@ sys.modules["triton"] = None  # type: ignore[assignment]
 os.environ.setdefault("RAY_DASHBOARD_STARTUP_TIMEOUT_S", "600")
 os.environ.setdefault("RAY_worker_register_timeout_seconds", "600")
 os.environ.setdefault("RAY_agent_register_timeout_ms", "600000")
+# With Ray's default of 15, the actors of a test's own cluster hardly run on a busy machine.
+os.environ.setdefault("RAY_worker_niceness", "0")
 import_ray_for_loopback()  # before any test module imports it
 
 # A background job ignores SIGINT, and so would every process that a test interrupts.
