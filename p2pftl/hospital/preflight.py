@@ -320,9 +320,7 @@ def _check_link(admission: AdmittedSite, card: SiteCard, message_bytes: int) -> 
     # All messages of a round share this site's uplink.
     receivers = sum(len(outline.receivers[name]) for name in site.config.participant_names)
     seconds = predict_sending_time(rate, rate, receivers, message_bytes)
-    text = (
-        f"{place}: {8 * rate / 1e6:.3g} Mbit/s, a round's messages take {format_seconds(seconds)}"
-    )
+    text = f"{place}: {format_bytes(rate)}/s, a round's messages take {format_seconds(seconds)}"
     if seconds <= outline.deadline:
         return CheckResult(card.site, text)
     return CheckResult(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 import urllib.request
@@ -158,12 +159,11 @@ def test_three_site_processes_finish_with_same_shared_scores(tmp_path: Path) -> 
         status = p2pftl(tmp_path / "north", "site", "status").output
         with urllib.request.urlopen(status.partition("metrics ")[2].split()[0]) as reply:
             assert b'p2pftl_site_present{site="west"} 0.0' in reply.read()
-        assert (
-            p2pftl(
-                tmp_path / "south", "site", "check", "../lung.federation", "--accept", fingerprint
-            ).exit_code
-            == 0
+        checked = p2pftl(
+            tmp_path / "south", "site", "check", "../lung.federation", "--accept", fingerprint
         )
+        assert checked.exit_code == 0
+        assert re.search(r": [\d.]+ [kMG]?B/s,", checked.output)
         for node in (north, start("south"), start("west")):
             output, _ = node.communicate(timeout=PATIENCE)
             assert node.returncode == 0
