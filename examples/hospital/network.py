@@ -73,11 +73,17 @@ def end_process(process: subprocess.Popen[bytes], patience: float = 30.0) -> Non
             process.wait()
 
 
-def send_once(objects: Sequence[Dataset], caller: str, to: Address) -> list[Dataset]:
-    """Send objects by C-STORE in one association; return those that were not acknowledged."""
+def send_once(
+    objects: Sequence[Dataset], caller: str, to: Address, reply_timeout: float = 30.0
+) -> list[Dataset]:
+    """Send objects by C-STORE in one association; return those that were not acknowledged.
+
+    The association is aborted if an object has no reply within `reply_timeout` seconds.
+    """
     if not objects:
         return []
     sender = AE(caller)
+    sender.dimse_timeout = reply_timeout
     for kind in {(data.SOPClassUID, data.file_meta.TransferSyntaxUID) for data in objects}:
         sender.add_requested_context(*kind)
     sockets = set()  # pynetdicom leaves its socket open if the receiver is gone
@@ -94,7 +100,7 @@ def send_once(objects: Sequence[Dataset], caller: str, to: Address) -> list[Data
             except RuntimeError, ValueError:  # no association, or none for this class
                 left.append(data)
                 continue
-            if status is None:  # the receiver is gone, and a further request would wait 30 s
+            if status is None:  # the receiver is gone, and a further request would wait too
                 association.abort()
                 return [*left, *objects[number:]]
             if code_to_category(status) not in (STATUS_SUCCESS, STATUS_WARNING):

@@ -34,6 +34,10 @@ from p2pftl.core.utils.atomic_write import write_atomically
 
 TITLE = "PACS"
 BATCH = 100  # objects per association, more than a day of the demo has
+QUIET_S = 2  # the nodes' `pacs.quiet_seconds`
+# On a busy machine, pynetdicom can lose a reply. The PACS must then abort the association before
+# the node answers the paused series as it is, which happens after ten times the quiet time.
+REPLY_TIMEOUT_S = 5 * QUIET_S
 ORTHANC = shutil.which("Orthanc", path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))
 DICOMWEB_PLUGIN = Path("/usr/share/orthanc/plugins/libOrthancDicomWeb.so")  # orthanc-dicomweb
 
@@ -155,7 +159,8 @@ class BuiltInPacs(Pacs):
         return [self._arrivals.popleft() for _ in range(len(self._arrivals))]
 
     def _forward(self, keys: list[str]) -> list[str]:
-        left = network.send_once([dcmread(key) for key in keys], TITLE, self.node)
+        objects = [dcmread(key) for key in keys]
+        left = network.send_once(objects, TITLE, self.node, REPLY_TIMEOUT_S)
         return [data.filename for data in left]
 
 

@@ -18,7 +18,7 @@ from typing import Any
 import yaml
 
 from examples.hospital.network import HOST, Address, end_process, find_free_port
-from examples.hospital.pacs import TITLE
+from examples.hospital.pacs import QUIET_S, TITLE
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.hospital.consortium.experiments import select_experiment
 from p2pftl.hospital.membership.site import SITE_FILE, open_site
@@ -97,7 +97,7 @@ class HospitalSite:
         settings["pacs"] |= {
             "title": self.address.title,
             "listen": f"{HOST}:{self.address.port}",
-            "quiet_seconds": 2,
+            "quiet_seconds": QUIET_S,
             "labels": str(self.home / "labels.csv"),
             "qa": {"limits": str(self.home / "limits.yaml")},
             "answers": answers and {"to": str(answers)},

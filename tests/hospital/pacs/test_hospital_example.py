@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections import Counter
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
 from pydicom.uid import generate_uid
+from pynetdicom.dimse import DIMSEServiceProvider
 
 from examples.hospital.network import Address, send_once, send_until_stored, wait_until
-from examples.hospital.pacs import TITLE, BuiltInPacs, OrthancPacs, Pacs
+from examples.hospital.pacs import QUIET_S, TITLE, BuiltInPacs, OrthancPacs, Pacs
 from examples.hospital.scanners import CLASSES, SCAN_LENGTH_MM, SimulatedCt, Study
 from examples.hospital.sites import SCENARIO, HospitalSite
 from examples.hospital.story import MIN_DAYS, Calendar
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.monitor.ingest import DicomIngest
+from p2pftl.hospital.pacs.intake.worker import RESTART_QUIET_TIMES
 from p2pftl.scanner.qa.lifecycle import compute_device_quality
 from p2pftl.scanner.state.text_view import load_twin_log
 from p2pftl.twin.quarantine import describe_scanner
@@ -148,3 +151,31 @@ def test_demo_pacs_delays_forwarding_while_paused(tmp_path: Path) -> None:
                 wait_until(lambda: node.list_series(study.uid), "the first slice", patience=2)
             send_until_stored(study.objects[1:], "CT01", pacs.address)
         wait_until(lambda: len(node.list_series(study.uid)) == 2, "images and dose report")
+
+
+@pytest.mark.slow
+def test_demo_pacs_gives_up_on_lost_reply_before_node_answers_partial_series(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    get_message = DIMSEServiceProvider.get_msg
+    timeouts = []
+
+    def lose_first_reply(self: Any, block: bool = False) -> Any:
+        found = get_message(self, block)
+        if block and not timeouts and self.assoc.requestor.ae_title == TITLE:
+            timeouts.append(self.dimse_timeout)
+            return None, None  # as after the time limit
+        return found
+
+    monkeypatch.setattr(DIMSEServiceProvider, "get_msg", lose_first_reply)
+    study = SimulatedCt("CT01").scan_patient(0, NOW)
+    port = find_free_port()
+    node = BuiltInPacs(tmp_path / "node", [], Address(TITLE, port), port)
+
+    def has_arrived() -> bool:
+        return len([*node.folder.rglob("*.dcm")]) == len(study.objects)
+
+    with node, BuiltInPacs(tmp_path / "pacs", ["CT01"], node.address, find_free_port()) as pacs:
+        send_until_stored(study.objects, "CT01", pacs.address)
+        wait_until(has_arrived, "the whole study")
+    assert timeouts[0] < RESTART_QUIET_TIMES * QUIET_S
