@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pftl.core.errors import P2pftlError, ScenarioError
+from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scenario.load import load_scenario
@@ -82,6 +83,8 @@ def test_minimal_scenario_loads_with_defaults(write: Write) -> None:
         ("topology", None, "E110", "topology is missing"),
         ("topology", "^8", "E110", "must be a name or a mapping like {use: clusters}"),
         ("topology", "^{twins: 8}", "E110", "`use` is missing"),
+        ("aggregator", "^{trim: 0.2}", "E110", "`use` is missing"),
+        ("pace", "{deadline: ^0}", "E118", "pace.deadline = 0: must be > 0"),
         ("topology", "^{use: grid, rows: 2}", "E110", "topology.columns is missing"),
         ("seed", "^1.5", "E110", "must be a whole number"),
         ("training", "^3", "E110", "must be a mapping"),
@@ -410,6 +413,16 @@ def test_unreadable_scenario_file_error_includes_errno(write: Write) -> None:
 
 def test_load_scenario_accepts_bom_and_crlf(write: Write) -> None:
     assert load_scenario(write(b"\xef\xbb\xbf" + text().replace("\n", "\r\n").encode())).rounds == 5
+
+
+@pytest.mark.parametrize("method", [None, "gossip", "hybrid"])
+def test_policy_keys_without_use_configure_the_default_policy(
+    write: Write, method: str | None
+) -> None:
+    path = write(pace="{deadline: 2}")
+    scenario = load_scenario(path, ["task.key_slices=0.5"], method=method)
+    assert (get_policy_name(scenario.pace), scenario.pace.deadline) == ("synchronous", 2)
+    assert (get_policy_name(scenario.task), scenario.task.key_slices) == ("classification", 0.5)
 
 
 def test_scenario_without_seed_gets_random_seed(write: Write) -> None:

@@ -69,6 +69,7 @@ def test_json_schema_accepts_complex_scenario_and_its_serialised_form(
         ("twins", "{ct-01: {vendor: X}}"),
         ("incidents", "[{kind: crash}]"),
         ("cloud", "{every: 1}"),
+        ("pace", "{deadline: 0}"),
         ("links", "{loss: 2}"),
         ("version", "2"),
         ("data", "{use: synthetic_ct, test: 1}"),
@@ -78,6 +79,12 @@ def test_json_schema_rejects_invalid_scenarios(
     editor: jsonschema.protocols.Validator, key: str, value: str
 ) -> None:
     assert not editor.is_valid(parse_yaml(text(**{key: value}), "f").value)
+
+
+def test_json_schema_accepts_keys_of_the_default_policy_without_use(
+    editor: jsonschema.protocols.Validator,
+) -> None:
+    editor.validate(parse_yaml(text(pace="{deadline: 2}", task="{key_slices: 0.5}"), "f").value)
 
 
 def test_json_schema_lists_every_registered_policy() -> None:

@@ -193,12 +193,14 @@ class PolicyField:
         interface: kind of policy, such as "codec"
         slot: see `_list_key_types`
         excluded: names that are not allowed here
+        default: name of the field's `DefaultPolicy`, whose keys can be given without `use`
     """
 
     interface: str
     key: str = "use"
     slot: str = ""
     excluded: tuple[str, ...] = ()
+    default: str = ""
 
     @staticmethod
     def from_nested(nested: NestedPolicy) -> PolicyField:
@@ -231,6 +233,9 @@ class PolicyField:
             for name, choice in zip(forms, choices, strict=True)
             if choice["required"] == [self.key]
         ]
+        for name, choice in zip(forms, choices, strict=True):
+            if name == self.default and len(choice["properties"]) > 1:
+                choice["required"].remove(self.key)
         reference = {
             "type": "string",
             "pattern": f"^{REFERENCE_PATTERN}$",
@@ -257,6 +262,8 @@ class PolicyField:
                 f"the policy must be a name or a mapping like {{{self.key}: {known[0]}}}",
                 "allowed: " + ", ".join(known),
             )
+        if self._has_only_keys_of_default(value):
+            value = {self.key: self.default, **value}
         name = value.get(self.key)
         if name is None:
             raise make_validation_error(
@@ -286,6 +293,12 @@ class PolicyField:
             )
         self._check_field_names(cls, holder.get("holder"))
         return parse_dataclass(cls, value, folder, use=name, key=self.key, **holder)
+
+    def _has_only_keys_of_default(self, value: Mapping[str, object]) -> bool:
+        """Return whether a mapping configures the default policy, as `{deadline: 2}` does."""
+        if not (self.default and value):
+            return False
+        return value.keys() <= set(list_allowed_keys(find_policy(self.interface, self.default)))
 
     def _check_field_names(self, cls: type, holder: object) -> None:
         """Reject a policy whose field has the same name as a key of the enclosing section."""
@@ -493,7 +506,11 @@ def _build_field(owner: type, item: dataclasses.Field[object]) -> object:
     field = Field(
         description=_describe_fields(owner).get(item.name), json_schema_extra=show_default
     )
-    hint: object = Annotated[_read_type_hints(owner)[item.name], field]
+    hint: object = _read_type_hints(owner)[item.name]
+    if isinstance(factory, DefaultPolicy):
+        base, policy_field = get_args(hint)
+        hint = Annotated[base, dataclasses.replace(policy_field, default=factory.name)]
+    hint = Annotated[hint, field]
     return hint if default is factory is dataclasses.MISSING else NotRequired[hint]
 
 
