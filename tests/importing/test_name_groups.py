@@ -208,6 +208,18 @@ def test_plan_counts_guessed_groups_as_blocks_and_not_as_images(tmp_path):
     assert 4 * sum(data["tests"]["own"].values()) == data["test"]
 
 
+def test_notes_on_guessed_groups_warn_but_do_not_claim_a_split_of_single_images(tmp_path):
+    root = tmp_path / "data"
+    write(root, "{c}/{word} ({z}).png")
+    starter = write_starter_scenario(str(tmp_path / "s"), root, ImportOptions())
+    scenario = load_scenario(starter.path, ["model=compact"])
+    federation = build_federation(scenario).prepare_data(lambda done, total: None)
+    notes = " ".join(federation.catalogue.notes)
+    assert "stay together" in notes
+    assert "optimistic" in notes
+    assert "single images" not in notes
+
+
 def test_one_image_per_patient_with_split_groups_is_refused(tmp_path):
     root = tmp_path / "data"
     write(root, "{c}/{word} ({z}).png")

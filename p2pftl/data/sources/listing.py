@@ -306,9 +306,9 @@ def _identify_item(item: ListedItem) -> SampleIdentity:
 
 
 def explain_missing_patients(advice: str, unit: str = "images") -> DataWarning:
-    """Return a warning that single images or volumes are split, as patient ids are missing."""
+    """Return a warning that the split may divide a patient, as patient ids are missing."""
     return DataWarning(
         codes.PATIENT_IDENTITY,
-        f"{NO_PATIENTS_NAMED}, so single {unit} are split; if a patient has several {unit},"
-        f" scores are optimistic: {advice}",
+        f"{NO_PATIENTS_NAMED}, so the split may divide a patient with several {unit},"
+        f" and then scores are optimistic: {advice}",
     )

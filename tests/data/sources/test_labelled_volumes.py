@@ -236,7 +236,7 @@ def test_run_and_evaluation_say_that_each_volume_counted_as_a_patient(
     file = write_scenario(tmp_path, scenario, rounds=1)
     ran = run_locally(file, out=tmp_path / "run")
     assert "not split by patient" in " ".join(ran.out.split())
-    assert "single volumes are split" in (tmp_path / "run/report.html").read_text()
+    assert "a patient with several volumes" in (tmp_path / "run/report.html").read_text()
     model = tmp_path / "run/models/ct-01.safetensors"
     page = tmp_path / "evaluation.html"
     CliRunner().invoke(app, ["evaluate", str(model), str(file), "--out", str(page)])
