@@ -315,7 +315,8 @@ class RunState:
         tests = self.score_counts["test"]
         # A twin's test score follows its validation score, and the view may be drawn in between.
         is_frequent = tests + 1 >= self.score_counts["validation"]
-        if tests and (self.status or is_frequent):
+        # A live site is tested at every evaluation. Its log lacks a test score only after a kill.
+        if tests and (self.status or is_frequent or self.facts.live):
             return "test"
         return "validation"
 

@@ -52,6 +52,22 @@ def test_displayed_split_stays_test_while_every_evaluation_includes_a_test():
     assert {*shown[1:]} == {"test"}
 
 
+def test_live_site_shows_test_scores_after_kills_between_its_two_scores():
+    planned = staged()[0]
+    live = {"site": "north", "twins": ["ct-01"]}
+    state = RunState()
+    state.apply_event(replace(planned, facts={**planned.facts, "live": live, "incidents": []}))
+    for number in range(4):
+        scored = fact.Scored(
+            t=float(number), twin="ct-01", round=number, split="validation", metrics={"loss": 1.0}
+        )
+        state.apply_event(scored)
+        is_killed = number in (1, 2)
+        if not is_killed:
+            state.apply_event(replace(scored, split="test"))
+    assert state.split == "test"
+
+
 def test_run_progress_is_monotonic_and_ends_at_one():
     board, last = RunState(), 0.0
     for event in staged():
