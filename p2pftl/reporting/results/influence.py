@@ -267,7 +267,6 @@ class InfluenceTracker:
             sources = senders | self._sets.pack(event.twin)
         elif self._exchange == "tree":
             sources = self._merge_tree(event, senders)
-            senders |= int.from_bytes(event.members, "little")
         else:
             sources = self._merge_messages(event)
             if self._distils:

@@ -187,11 +187,14 @@ def test_partition_that_never_heals_is_named_although_all_were_heard(
 
 
 @pytest.mark.parametrize("unit", ["seconds", "rounds"])
-@pytest.mark.parametrize(("graph", "groups"), [("ring", 0), ("line", 2)])
+@pytest.mark.parametrize("method", ["gossip", "tree"])
+@pytest.mark.parametrize(
+    ("graph", "twin", "groups"), [("ring", "ct-03", 0), ("line", "ct-03", 2), ("star", "ct-01", 4)]
+)
 def test_twin_that_leaves_separates_others_only_if_it_was_their_bridge(
-    graph: str, groups: int, unit: Any
+    method: str, graph: str, twin: str, groups: int, unit: Any
 ) -> None:
-    run = make_run("gossip", graph, incidents=[Leave("ct-03", 2, unit=unit)])
+    run = make_run(method, graph, incidents=[Leave(twin, 2, unit=unit)])
     assert len(check_against_tracer(run).find_groups()) == groups
 
 
