@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from p2pftl.core.intervals import compute_auroc
@@ -81,6 +81,7 @@ def answers(draw: st.DrawFn) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 @given(answers())
+@example((torch.tensor([[0.0, -2.0, 1.0], [-1.0, 0.0, -3.0]]), torch.tensor([0, 1])))  # a tie
 def test_classification_metrics_match_reference_formulas(
     case: tuple[torch.Tensor, torch.Tensor],
 ) -> None:
@@ -115,6 +116,7 @@ def pairwise_area(given_logits: torch.Tensor, labels: torch.Tensor) -> float:
     areas = []
     for c in [1] if given_logits.shape[1] == 2 else labels.unique().tolist():
         gap = chances[labels == c, c][:, None] - chances[labels != c, c][None]
+        gap = gap.round(decimals=12)  # softmax can split an exact tie in the last bit
         areas.append(float(((gap > 0).double() + 0.5 * (gap == 0).double()).mean()))
     return sum(areas) / len(areas)
 
