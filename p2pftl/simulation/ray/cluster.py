@@ -30,6 +30,7 @@ from p2pftl.simulation.ray.environment import (
     NO_SPARE_WORKERS,
     RAY_ENVIRONMENT,
     create_private_folder,
+    create_ray_home,
     find_token_command,
     forget_token,
     set_environment,
@@ -38,7 +39,7 @@ from p2pftl.simulation.ray.environment import (
 )
 from p2pftl.simulation.ray.forking.control import NO_FORKS, ForkServer, take_fork_server
 from p2pftl.simulation.ray.placement import Machine
-from p2pftl.simulation.ray.worker_setup import make_import_path_hook
+from p2pftl.simulation.ray.worker_setup import make_setup_hook
 
 logger = logging.getLogger(__name__)
 
@@ -220,7 +221,7 @@ class RayCluster:
         runtime_env: dict[str, Any] = {}
         # Ray Client cannot send a hook, and passes no folder of this machine to the workers.
         if "://" not in (self.address or ""):
-            runtime_env["worker_process_setup_hook"] = make_import_path_hook()
+            runtime_env["worker_process_setup_hook"] = make_setup_hook()
         if self.fork_server:
             runtime_env["py_executable"] = self.fork_server.command
         context = ray.init(self.address, namespace=self.namespace, runtime_env=runtime_env, **QUIET)
@@ -276,6 +277,7 @@ class RayCluster:
             "address": "local",
             "include_dashboard": True,
             "num_cpus": count_usable_cores(),
+            "resources": {"TPU": 0},  # Ray would ask Google's metadata server about any it finds
             "object_store_memory": _choose_object_store_size(),
         }
         address_file = folder / ADDRESS_FILE
@@ -286,6 +288,7 @@ class RayCluster:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=log,
+                env=os.environ | create_ray_home(folder),
                 start_new_session=True,
             )
         while not address_file.exists():

@@ -1,4 +1,4 @@
-"""Give Ray's worker processes, and thereby the actors, exactly the driver's import path.
+"""Give Ray's workers, and thereby the actors, the driver's import path and the user's home.
 
 Ray puts the driver's working folder first on each worker's `sys.path`, so a file such as opendp.py
 in that folder would run in place of a library. Ray has no option against this. The driver cannot
@@ -16,13 +16,15 @@ from collections.abc import Callable
 from typing import SupportsIndex
 
 from p2pftl.core.utils.import_path import list_import_path
+from p2pftl.simulation.ray.environment import ACTOR_HOME
 
 
-def make_import_path_hook() -> Callable[[], None]:
+def make_setup_hook() -> Callable[[], None]:
     """Return a setup hook that gives a worker the present import path of this process.
 
     A worker whose Python is installed at another path needs its own libraries. It keeps its own
-    import path, followed by that of this process.
+    import path, followed by that of this process. If Ray was started with a home of its own, the
+    worker returns to the user's.
     """
     driver_path = list_import_path()
     driver_python = (sys.prefix, sys.base_prefix)
@@ -33,7 +35,9 @@ def make_import_path_hook() -> Callable[[], None]:
 
     # Ray sends a local function with its code. It must use nothing of p2pftl, because the worker
     # could find another copy of the package before the path is set.
-    def adopt_import_path() -> None:
+    def set_up_worker() -> None:
+        if home := os.environ.get(ACTOR_HOME):
+            os.environ["HOME"] = home
         path = driver_path
         if (sys.prefix, sys.base_prefix) != driver_python:
             path = sys.path + [entry for entry in driver_path if entry not in sys.path]
@@ -53,4 +57,4 @@ def make_import_path_hook() -> Callable[[], None]:
 
         sys.path = PathBeforeFirstTask(path)
 
-    return adopt_import_path
+    return set_up_worker

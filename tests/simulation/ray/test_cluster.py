@@ -28,6 +28,7 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.ray.environment import LOOPBACK_ONLY, forget_token, set_environment
 from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.topology.topologies import Ring
+from tests.support.own_cluster import prepare_own_cluster
 from tests.support.private_data import write_private_scenario
 from tests.support.runs import (
     FAULTY_SCENARIO,
@@ -67,9 +68,7 @@ def cluster() -> Iterator[Cluster]:
     folder = Path(tempfile.mkdtemp(prefix="c", dir="/tmp"))
     common = {"num_cpus": 2, "object_store_memory": 100_000_000}
     (folder / "ray").mkdir()
-    with pytest.MonkeyPatch.context() as patch:
-        # Cluster notes its address in Ray's usual folder, and fails where that is not there yet
-        patch.setenv("RAY_TMPDIR", str(folder))
+    with set_environment(**prepare_own_cluster(folder)):
         made = Cluster(
             initialize_head=True,
             head_node_args={

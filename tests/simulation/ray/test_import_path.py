@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.simulation.ray.worker_setup import make_import_path_hook
+from p2pftl.simulation.ray.worker_setup import make_setup_hook
 from tests.support.hospital.nodes import (
     federate,
     find_free_port,
@@ -146,7 +146,7 @@ def test_worker_with_another_python_keeps_its_own_libraries_first(
     monkeypatch.chdir(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr(sys, "path", ["/project", "/shared"])
-        hook = make_import_path_hook()
+        hook = make_setup_hook()
         patch.setattr(sys, "prefix", "/other")
         patch.setattr(sys, "path", ["/other/lib", "/shared"])
         hook()

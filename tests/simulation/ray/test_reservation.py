@@ -23,6 +23,7 @@ from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.simulation.ray.placement import Machine
 from p2pftl.topology.topologies import Ring
 from tests.support.nvidia_smi import pretend_gpus
+from tests.support.own_cluster import prepare_own_cluster
 from tests.support.toys import toy
 from tests.support.waiting import wait_for
 
@@ -45,8 +46,7 @@ def cluster() -> Iterator[Cluster]:
     folder = Path(tempfile.mkdtemp(prefix="c", dir="/tmp"))
     (folder / "ray").mkdir()
     with set_environment(**LOOPBACK_ONLY, RAY_AUTH_MODE="token", RAY_AUTH_TOKEN="c" * 64):
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("RAY_TMPDIR", str(folder))
+        with set_environment(**prepare_own_cluster(folder)), pytest.MonkeyPatch.context() as patch:
             patch.setenv("RAY_enable_worker_prestart", "0")
             pretend_gpus(folder, patch, MEBIBYTES, MEBIBYTES)
             options = {"num_cpus": 4, "num_gpus": 2, "object_store_memory": 100_000_000}

@@ -25,9 +25,11 @@ RunScript = Callable[..., list[str]]
 
 PREAMBLE = """
 import os
+from pathlib import Path
 from p2pftl.core.errors import UsageError
 from p2pftl.simulation.ray.address import check_address
-from p2pftl.simulation.ray.environment import LOOPBACK_ONLY, import_ray, set_environment
+from p2pftl.simulation.ray.environment import LOOPBACK_ONLY, create_ray_home, import_ray
+from p2pftl.simulation.ray.environment import set_environment
 from tests.support.dashboard import read_login, request_jobs
 
 def list_settings():
@@ -57,7 +59,8 @@ def run(address=None, visit=lambda cluster: None):
 
 def start_own_ray():
     import ray
-    ray.init("local", include_dashboard=False, num_cpus=1)
+    with set_environment(**create_ray_home(Path(os.environ["TMPDIR"]))):
+        ray.init("local", include_dashboard=False, num_cpus=1)
     run_task()
     return ray
 """
