@@ -24,9 +24,14 @@ spec:
           containers:
             - name: head
               image: &image registry.example.org/p2pftl
+              # KubeRay runs this before `ray start`. Without the file, Ray's head would ask three
+              # addresses of cloud providers.
+              command: ["echo '{}' > ~/ray_bootstrap_config.yaml"]
               env: &env
                 - { name: P2PFTL_CACHE, value: /shared/cache }
                 - { name: HF_HOME, value: /shared/huggingface }
+                - { name: RAY_USAGE_STATS_ENABLED, value: "0" }
+                - { name: RAY_USAGE_STATS_REPORT_URL, value: "" } # or Ray reports that they are off
               volumeMounts: &mounts
                 - { name: shared, mountPath: /shared }
               resources:

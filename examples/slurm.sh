@@ -22,8 +22,10 @@ command -v p2pftl >/dev/null || fail "p2pftl is not found; activate its environm
 start_node() {
     # symmetric-run gives up on a head that is slow to start, so the other nodes wait for it first
     until [ "$SLURM_NODEID" -eq 0 ] || (: <"/dev/tcp/$1/6379") 2>/dev/null; do sleep 2; done
+    [ "$SLURM_NODEID" -ne 0 ] || export P2PFTL_ACTOR_HOME=$HOME HOME=$2
     exec ray symmetric-run --address "$1:6379" --min-nodes "$SLURM_JOB_NUM_NODES" \
-        --num-cpus="$SLURM_CPUS_PER_TASK" -- "${@:2}" --address "$1:6379"
+        --num-cpus="$SLURM_CPUS_PER_TASK" -- env HOME="${P2PFTL_ACTOR_HOME:-$HOME}" \
+        "${@:3}" --address "$1:6379"
 }
 
 run=(p2pftl run "$1" --out "$2" --resume "${@:3}")
@@ -45,14 +47,19 @@ else
     [ -n "$head" ] || fail "the name $first has no IPv4 address that other nodes can reach" 2
     # without a token, every user of the cluster could run code through Ray in your name
     RAY_AUTH_TOKEN=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')
-    export RAY_AUTH_TOKEN RAY_AUTH_MODE=token RAY_USAGE_STATS_ENABLED=0 RAY_worker_niceness=0
+    export RAY_AUTH_TOKEN RAY_AUTH_MODE=token RAY_worker_niceness=0
     export RAY_SYMMETRIC_RUN_CLUSTER_WAIT_TIMEOUT=120
     export -f start_node
+    ray_home=$(mktemp -d)
+    trap 'rm -rf "$ray_home"' EXIT
+    # without this file in its home, Ray's head asks three addresses of cloud providers
+    echo '{}' >"$ray_home/ray_bootstrap_config.yaml"
+    # with an address for reports, Ray would report that its usage statistics are off
+    export RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=
     # symmetric-run ends with 0 also if Ray did not start, so the run's code comes through a file
-    result=$(mktemp)
-    trap 'rm -f "$result"' EXIT
+    result=$(mktemp -p "$ray_home")
     srun --ntasks-per-node=1 --cpus-per-task="$SLURM_CPUS_PER_TASK" --wait=10 \
-        bash -c 'start_node "$@"' - "$head" \
+        bash -c 'start_node "$@"' - "$head" "$ray_home" \
         bash -c '"$@"; echo $? >"$0"' "$result" "${run[@]}" || true
     code=$(cat "$result")
     [ -n "$code" ] || fail "Ray did not start, or was ended before the run; see above" 1

@@ -26,7 +26,7 @@ from typing import Any
 from benchmarks.growth.plot import plot_cost
 from benchmarks.growth.project import Job
 from benchmarks.guard import install_checkout
-from benchmarks.peers.__main__ import prepare_environment
+from benchmarks.peers.__main__ import confine_peer, prepare_environment
 from benchmarks.results import ROOT, environment, print_medians, save
 from benchmarks.watch import watch
 
@@ -113,9 +113,8 @@ class Contenders:
         with tempfile.TemporaryDirectory(dir=self.folder) as home:
             marks = Path(home, "marks")
             argument = json.dumps(asdict(replace(job, marks=str(marks))))
-            variables: dict[str, Any] = {"PYTHONPATH": ":".join(map(str, paths)), "HOME": home}
-            if name == "flower":  # its Ray must not offer ports to other machines
-                variables["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
+            variables: dict[str, Any] = {"PYTHONPATH": ":".join(map(str, paths))}
+            variables |= confine_peer(Path(home))  # an older revision needs it too
             seen = watch(
                 [python, "-m", f"benchmarks.growth.{module}", argument],
                 folder=Path(home),

@@ -28,7 +28,14 @@ from benchmarks.rounds import LAYOUTS
 from benchmarks.table import peers_table
 from benchmarks.watch import Watched, watch
 from benchmarks.workload import MODELS, Workload, scenario, write_noise
+from p2pftl.simulation.ray.environment import LOOPBACK_ONLY, create_ray_home
 
+NO_TELEMETRY = {
+    "RAY_USAGE_STATS_ENABLED": "0",
+    "FLWR_TELEMETRY_ENABLED": "0",
+    "FLWR_DISABLE_UPDATE_CHECK": "1",
+    "HF_HUB_OFFLINE": "1",  # p2pfl keeps its data in the Hub's `datasets`, which counts each use
+}
 PACKAGES = {
     "flower": ("flwr[simulation]",),
     "nvflare": ("nvflare",),
@@ -63,11 +70,15 @@ def prepare_environment(name: str, folder: Path) -> Path:
     return python
 
 
+def confine_peer(folder: Path) -> dict[str, str]:
+    """Return variables with which another framework writes into `folder`, and contacts nobody."""
+    return create_ray_home(folder) | LOOPBACK_ONLY | NO_TELEMETRY
+
+
 def run_peer(
     name: str, python: Path, work: Workload, archive: Path, *, memory: bool = False
 ) -> Watched:
     """Run a peer's script once."""
-    # Some peers write logs into the current folder or the home folder.
     home = archive.parent / f"home-{name}"
     home.mkdir(exist_ok=True)
     sizes = ["--model", work.model, "--twins", str(work.twins), "--rounds", str(work.rounds)]
@@ -77,8 +88,8 @@ def run_peer(
         memory=memory,
         every=measure.SIZED if memory else measure.TIMED,
         PYTHONPATH=str(ROOT),
-        HOME=str(home),
         PATH=f"{python.parent}{os.pathsep}{os.environ['PATH']}",
+        **confine_peer(home),
     )
 
 

@@ -86,8 +86,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         for command in find_commands("once"):
             made.token = head.run(["bash", "-ec", command]).stdout.strip()
         for host, place in (head, "on one machine"), (worker, "on each further one"):
-            (command,) = find_commands(place)
-            code, text = made.shell(host, command)
+            code, text = made.shell(host, "\n".join(find_commands(place)))
             assert code == 0, text
         yield made
 

@@ -21,6 +21,7 @@ SLURM = {
     "srun": 'while [[ $1 == --* ]]; do shift; done; SLURM_NODEID=0 exec "$@"',
     "getent": 'echo "127.0.1.1 STREAM"; echo "$2 STREAM"',
 }
+RUN_ENTRY_POINT = 'while [ "$1" != -- ]; do shift; done; shift; "$@"'  # stands for `ray`
 # Two nodes that share only files: each has its own network, processes and folder for Ray.
 TWO_NODES = """
 while [[ $1 == --* ]]; do shift; done
@@ -79,7 +80,7 @@ def test_slurm_job_returns_run_exit_code_and_requeues_only_on_time_limit(
 ) -> None:
     commands = {
         "p2pftl": f'printf "%s|" "$@"; exit {code}',
-        "ray": 'while [ "$1" != -- ]; do shift; done; shift; "$@"',
+        "ray": RUN_ENTRY_POINT,
     }
     job = run_job(
         tmp_path, "a b.yaml", "my run", "--set", "training={lr: 1}", commands=commands,
@@ -109,6 +110,18 @@ def test_slurm_script_handles_time_limit_edge_cases_and_startup_failures(
     job = run_job(tmp_path, "a.yaml", "run", commands=commands, **environment)
     assert job.returncode == code
     assert said in job.stdout + job.stderr
+
+
+def test_slurm_job_gives_ray_a_home_that_prevents_requests_and_the_run_the_users_home(
+    tmp_path: Path,
+) -> None:
+    settings = "$RAY_USAGE_STATS_ENABLED,${RAY_USAGE_STATS_REPORT_URL-unset},$P2PFTL_ACTOR_HOME"
+    commands = {
+        "ray": f'cat ~/ray_bootstrap_config.yaml; echo "{settings}"; {RUN_ENTRY_POINT}',
+        "p2pftl": "echo ~",
+    }
+    job = run_job(tmp_path, "a.yaml", "run", commands=commands, SLURM_JOB_NUM_NODES=2, HOME="/me")
+    assert job.stdout.split() == ["{}", "0,,/me", "/me"]
 
 
 @pytest.mark.slow

@@ -17,7 +17,9 @@ import pytest
 from tests.support.waiting import PATIENCE
 
 ROOT = Path(__file__).parents[2]
-_ISOLATE = ["unshare", "--map-root-user", "--net", "sh", "-ec", 'ip link set lo up; exec "$@"', "-"]
+# With a process namespace, whatever the command leaves running ends with it.
+_UNSHARE = "unshare --map-root-user --net --pid --fork --kill-child --mount-proc"
+_ISOLATE = [*_UNSHARE.split(), "sh", "-ec", 'ip link set lo up; "$@"', "-"]
 
 
 def record_requests(

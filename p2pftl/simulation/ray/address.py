@@ -44,7 +44,7 @@ def check_address(address: str | None) -> bool:
         raise UsageError(
             codes.NO_RAY_CLUSTER,
             "no Ray cluster runs on this machine",
-            fix=f"start one (ray start --head), give its address, or {USE_LOCAL_HINT}",
+            fix=f"start one (docs/how-to/cluster.md), give its address, or {USE_LOCAL_HINT}",
         )
     # --address defaults to RAY_ADDRESS, so the bad address may come from there.
     hint = (

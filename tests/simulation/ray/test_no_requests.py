@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 import sys
 from pathlib import Path
 
@@ -15,7 +17,7 @@ from tests.support.hospital.nodes import (
     write_pictures,
 )
 from tests.support.recording_proxy import record_requests
-from tests.support.runs import COMMAND
+from tests.support.runs import COMMAND, ROOT
 
 pytestmark = pytest.mark.slow
 
@@ -74,6 +76,22 @@ def test_cluster_sends_no_request_and_its_actors_keep_the_users_home(
     variables = {"HOME": str(home), "TMPDIR": str(short), "RAY_AUTH_TOKEN": "own"}
     ended, requests = record_requests(command, tmp_path, **variables)
     assert ended.stdout.split() == [str(home)] * 2, ended.stderr
+    assert requests == []
+    assert list(home.iterdir()) == []
+
+
+@pytest.mark.ray
+def test_head_that_is_started_as_the_guide_says_sends_no_request(
+    tmp_path: Path, home: Path, short: Path
+) -> None:
+    page = (ROOT / "docs/how-to/cluster.md").read_text(encoding="utf-8")
+    commands = re.findall(r"^\$ (.*?) +# on (?:every|one) machine", page, re.MULTILINE)
+    log = short / "ray/session_latest/logs/dashboard.log"
+    commands += [f"until grep -q 'reporting is disabled' {log}; do sleep 1; done", "ray list nodes"]
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    variables = {"HOME": str(home), "TMPDIR": str(short), "PATH": path}
+    ended, requests = record_requests(["bash", "-ec", "\n".join(commands)], tmp_path, **variables)
+    assert ended.returncode == 0, ended.stderr
     assert requests == []
     assert list(home.iterdir()) == []
 
