@@ -13,7 +13,8 @@ Example with three twins and 66 patients, 33 in each of two classes:
 - `Dirichlet` draws three fractions for each class, and divides the class accordingly.
 
 Every patient goes to exactly one twin. The result does not depend on the order of the twins in the
-scenario.
+scenario. Most graphs join the twins in the order of their names, so a split that invents the sites
+treats all names alike: a twin's data say nothing about its place in the graph.
 
 The Dirichlet split follows Hsu, Qi and Brown 2019, https://arxiv.org/abs/1909.06335, and Li et al.
 2022, https://arxiv.org/abs/2102.02079.
@@ -21,6 +22,7 @@ The Dirichlet split follows Hsu, Qi and Brown 2019, https://arxiv.org/abs/1909.0
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -123,7 +125,11 @@ class Dirichlet(PatientSplit):
         assigned: dict[str, list[str]] = {name: [] for name in names}
         for (label, keys), class_counts in zip(by_class.items(), counts, strict=True):
             order = _shuffle(keys, seed, "dirichlet", label)
-            for name, run in _cut_into_chunks(order, class_counts, names).items():
+            # If the draw varies a twin's count by less than one patient, the rounding decides, and
+            # it would favour the same places in the order of the names in every class.
+            is_rounded = len(keys) < len(names) * math.sqrt(self.alpha)
+            turns = _shuffle(names, seed, "dirichlet", label, "twins") if is_rounded else names
+            for name, run in _cut_by_name(order, class_counts, turns).items():
                 assigned[name] += run
         return assigned
 
@@ -197,7 +203,8 @@ class Pathological(PatientSplit):
         """Return the twins of each class, or raise E304 if there are too few of either."""
         self._check_class_count(len(present), len(twins))
         twins_by_class: dict[int, list[str]] = {label: [] for label in present}
-        for name in sorted(twins):
+        # Consecutive turns complement each other, so neighbours in a graph must not have them.
+        for name in _shuffle(sorted(twins), seed, "pathological"):
             labels = list(present)
             if self.classes > 1:  # otherwise there are no combinations to vary
                 make_generator(seed, "split", "pathological", name).shuffle(labels)
@@ -249,7 +256,7 @@ class ByScanner(PatientSplit):
 
     Attributes:
         by: whether images are grouped by `vendor` ("SIEMENS") or by `scanner` ("SIEMENS B70f").
-            Groups and twins are matched in alphabetical order, one group per twin.
+            Each twin gets one group: that of its own name, or else the next in alphabetical order.
         twins: explicit assignment that replaces `by`. Maps each twin to a scanner name, a prefix of
             scanner names ("SIEMENS", "GE"), or a list of these. Twins with the same entry share the
             patients evenly.
@@ -275,7 +282,7 @@ class ByScanner(PatientSplit):
             members = {key: patients[key] for key in keys_by_group.get(group, ())}
             _check_patient_count(members, names, 1, f" from {group}")
             order = interleave_classes(members, seed, "scanner", group)
-            assigned |= _cut_evenly(order, names)
+            assigned |= _cut_evenly(order, _shuffle(names, seed, "scanner", group, "twins"))
         return assigned
 
     def group_by_scanner(self, patients: Patients) -> dict[str, tuple[str, list[Sample]]]:
@@ -291,13 +298,17 @@ class ByScanner(PatientSplit):
         group_of = {scanner: self._scanner_group(scanner, scanners) for scanner in scanners}
         group_sizes = Counter(group_of[origin(sample)] for sample in all_samples)
         grouped = {}
-        for key, samples in patients.items():
+        turns: list[int] = []  # a random order of the patients, in which they settle full ties
+        for position, (key, samples) in enumerate(patients.items()):
             groups = [group_of[origin(sample)] for sample in samples]
             if groups.count(groups[0]) == len(groups):  # the usual case, and much faster
                 grouped[key] = groups[0], list(samples)
                 continue
             counts = Counter(groups)
-            _, _, group = min((-counts[name], group_sizes[name], name) for name in counts)
+            ranks = {name: (-counts[name], group_sizes[name]) for name in sorted(counts)}
+            tied = [name for name, rank in ranks.items() if rank == min(ranks.values())]
+            turns = turns or make_generator(0, "split", "ties").permutation(len(patients)).tolist()
+            group = tied[turns[position] % len(tied)]
             grouped[key] = group, [s for s in samples if group_of[origin(s)] == group]
         return grouped
 
@@ -340,7 +351,7 @@ class ByScanner(PatientSplit):
                     fix=f"use {format_count(len(groups), 'twin')}, or name the scanner of each in"
                     " split.twins",
                 )
-            return {group: [name] for group, name in zip(groups, names, strict=True)}
+            return _pair_by_name(groups, names)
         # An explicit assignment must name exactly the twins, and each entry needs patients.
         for name in sorted(set(self.twins) ^ set(names)):
             if name in names:
@@ -369,13 +380,25 @@ class BySite(ByScanner):
 
     Attributes:
         twins: maps each twin to a site name, a prefix of site names, or a list of these. By
-            default, sites and twins are matched in alphabetical order, one site per twin.
+            default, each twin gets the site of its own name, or else the next in alphabetical
+            order.
     """
 
     by: Literal["scanner"] = field(default="scanner", init=False)
 
     def _get_origin(self, sample: Sample) -> str:
         return sample.site or sample.scanner
+
+
+def _pair_by_name(groups: Sequence[str], names: Sequence[str]) -> dict[str, list[str]]:
+    """Give each twin the group of its name in any letter case, and the others theirs in order."""
+    by_spelling = {name.casefold(): name for name in names}
+    pairs = {group: by_spelling.pop(group.casefold(), "") for group in groups}
+    if len({*map(str.casefold, groups)}) < len(groups):  # only the exact spelling tells them apart
+        pairs = {group: group if group in names else "" for group in groups}
+    taken = set(pairs.values())
+    others = (name for name in names if name not in taken)
+    return {group: [name or next(others)] for group, name in pairs.items()}
 
 
 def _check_patient_count(
@@ -465,7 +488,18 @@ def _apportion_patients(count: int, weights: npt.NDArray[np.float64], min_share:
 
 def _cut_evenly(order: Sequence[str], names: Sequence[str]) -> dict[str, list[str]]:
     """Divide a list of patients among the twins in consecutive chunks of nearly equal size."""
-    return _cut_into_chunks(order, _apportion_patients(len(order), np.ones(len(names)), 1), names)
+    return _cut_by_name(order, _apportion_patients(len(order), np.ones(len(names)), 1), names)
+
+
+def _cut_by_name(
+    order: Sequence[str], counts: Sequence[int] | npt.NDArray[np.int64], names: Sequence[str]
+) -> dict[str, list[str]]:
+    """Cut randomly ordered patients into chunks, which only the twins' counts determine.
+
+    A resumed run relies on this: it compares the counts to find out whether its split is the same.
+    """
+    count_of = dict(zip(names, counts, strict=True))
+    return _cut_into_chunks(order, [count_of[name] for name in sorted(names)], sorted(names))
 
 
 def _cut_into_chunks(

@@ -26,6 +26,7 @@ from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.data.bags import MEAN_POOLING
 from p2pftl.data.cohort import measure_target_scale
+from p2pftl.data.datasets.source import UserDatasets
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import ComputeSettings
 from p2pftl.learning.distillation.extension import extend_layout, strip_extra_layout
@@ -47,6 +48,7 @@ from p2pftl.scenario.federation import (
     build_federation,
     drop_unused_settings,
 )
+from p2pftl.scenario.loaders import count_items_by_loader
 from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
 from p2pftl.scenario.pretraining import describe_cache, describe_pretraining
 from p2pftl.scenario.privacy import (
@@ -323,14 +325,17 @@ class Plan(Federation):
         }
 
     def _describe_computing(self, name: str) -> dict[str, str]:
-        """Describe a twin's network and training, each only if the twins differ in it."""
+        """Describe a twin's network and training, each only if twins or sites differ in it."""
         facts = {}
         if self.own_networks:
             model = self.for_twin(name)._describe_model()
             weights = f", weights {model['weights']}" if model["weights"] else ""
             facts["network"] = f"{model['backbone']}, {model['parameters']:,} parameters{weights}"
-        if any(twin.training for twin in self.scenario.twins.values()):
-            own = self.scenario.for_twin(name).training
+        own = self.scenario.for_twin(name).training
+        has_other_loader = isinstance(self.scenario.data.source, UserDatasets) and any(
+            loader != own.loader for loader in count_items_by_loader([self.shards[name]])
+        )
+        if has_other_loader or any(twin.training for twin in self.scenario.twins.values()):
             length = f"steps {own.steps}" if own.steps else f"epochs {own.epochs}"
             facts["training"] = f"{length}, batch {own.batch}, lr {own.lr:g}"
         return facts

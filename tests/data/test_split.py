@@ -19,6 +19,7 @@ from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.data.split import (
     ByScanner,
+    BySite,
     Dirichlet,
     Iid,
     OneClass,
@@ -278,6 +279,55 @@ def test_pathological_split_gives_each_twin_requested_number_of_classes(
     assert (table > 0).sum(1).tolist() == [classes] * twins
     assert np.ptp((table > 0).sum(0)) <= 1
     assert table.sum() == 240
+
+
+def make_single_patients(count: int, classes: int) -> dict[str, list[Sample]]:
+    return {f"p{k}": [Sample("", k, k % classes, f"p{k}", site="one")] for k in range(count)}
+
+
+@pytest.mark.parametrize("classes", [1, 2])
+def test_neighbours_in_a_ring_complement_each_others_classes_only_by_chance(classes: int) -> None:
+    ring = [f"ct-{k:02}" for k in range(20)]
+    stretch = 10 // classes
+    complete = 0
+    for seed in range(20):
+        holders = Pathological(classes).assign_classes(range(10), ring, seed)
+        for start in range(0, 20, stretch):
+            own = {*ring[start : start + stretch]}
+            complete += all(own & {*names} for names in holders.values())
+    assert complete <= 4  # of 40 or 80; by chance, fewer than 1 % have all classes
+
+
+@pytest.mark.parametrize(
+    "split",
+    [
+        Iid(),
+        Dirichlet(1000, min_patients=1),
+        Quantity(0, min_patients=1),
+        Pathological(10),
+        BySite(twins=dict.fromkeys(TWINS, "one")),
+    ],
+)
+def test_no_name_gets_more_of_the_patients_that_rounding_leaves_over(split: PatientSplit) -> None:
+    whole = make_single_patients(50, 10)
+    sizes = [
+        [len(split.assign_patients(whole, TWINS, 10, seed)[twin]) for twin in TWINS]
+        for seed in range(40)
+    ]
+    assert all(min(own) <= 12 and max(own) >= 13 for own in zip(*sizes, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("sites", "expected"),
+    [
+        (["east", "north", "south"], {"east": "west", "north": "north", "south": "south"}),
+        (["West", "north", "south"], {"West": "west", "north": "north", "south": "south"}),
+        (["South", "a", "south"], {"South": "north", "a": "west", "south": "south"}),
+    ],
+)
+def test_twin_gets_the_site_of_its_own_name(sites: list[str], expected: dict[str, str]) -> None:
+    matched = BySite().match_twins(sites, ["north", "south", "west"])
+    assert matched == {site: [twin] for site, twin in expected.items()}
 
 
 def test_scanner_split_gives_each_twin_data_from_one_scanner() -> None:

@@ -11,6 +11,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.experiments.comparison.run_matrix import Bound, Variant
 from p2pftl.learning.batching import samples_seen
 from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.loaders import choose_loader
 from p2pftl.scenario.parsing.overrides import make_setting
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import Plan, compile_plan
@@ -72,9 +73,7 @@ def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:
         for name, size in zip(unpooled_plan.shards, sizes, strict=True)
     )
 
-    # Only a plan knows the user's loaders. The pooled twin has that of the first twin.
-    first = next(iter(unpooled_plan.shards))
-    loader = unpooled_plan.scenario.for_twin(first).training.loader
+    loader = choose_loader(unpooled_plan.shards.values())  # only a plan knows the user's loaders
     training = scenario.training.with_loader(loader) if loader else scenario.training
 
     def count_images(steps: int) -> int:

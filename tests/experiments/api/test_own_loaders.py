@@ -97,6 +97,25 @@ def test_each_site_and_split_keeps_its_own_loader() -> None:
     assert read_numbers(result, "test")["a"] == (1, 21)
 
 
+@pytest.mark.parametrize("order", ["ab", "ba"])
+def test_pooled_training_has_the_loader_of_most_items_and_mixes_the_sites(order: str) -> None:
+    def count_mixed_batches(network: nn.Module, loader: Any, round: object) -> dict[str, int]:
+        mixed = sum(len(labels.unique()) == 2 for _, labels in loader)
+        return {"largest": count_batches(network, loader)["largest"], "items": mixed}
+
+    loaders = {
+        name: DataLoader(
+            TensorDataset(make_dataset(size, size)[:][0], torch.full([size], k)), batch
+        )
+        for k, (name, size, batch) in enumerate([("a", 80, 2), ("b", 120, 40)])
+    }
+    data = {name: loaders[name] for name in order}
+    result = run(
+        data=data, method="pooled", train=count_mixed_batches, validation=0, test=make_dataset(9)
+    )
+    assert [*read_numbers(result, "train").values()] == [(40, 5)]
+
+
 @pytest.mark.slow
 def test_runs_of_a_comparison_keep_the_batch_size_of_the_loader() -> None:
     result = p2pftl.compare(
