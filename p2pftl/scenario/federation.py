@@ -250,7 +250,7 @@ class Federation:
             return
         problem = (
             "left out: their patient belongs to the twin of another scanner; if these are"
-            " different people, give them different ids in the table's `patient` column"
+            " different people, give them different patient ids"
         )
         yield str(DataWarning(codes.PATIENT_IDENTITY, problem, lost, total, "images"))
 

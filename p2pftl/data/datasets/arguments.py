@@ -19,14 +19,18 @@ class Data:
         labels: class index of each item, [N]. They stratify the held-out sets, and splits such as
             `dirichlet` need them. A classifier takes them from the items.
         patients: patient ID of each item, [N]. A split keeps the items of a patient together.
+            One ID is one patient in all datasets of a run, unless their `issuer` differs.
         collate_fn: joins a list of items into a batch, as in `DataLoader`. None uses that of the
             given `DataLoader`, or else PyTorch's default.
+        issuer: who gave the patient IDs, such as the site's name. State it for every dataset if
+            each site numbers its patients by itself.
     """
 
     dataset: Any
     labels: Any = None
     patients: Any = None
     collate_fn: Callable[[list[Any]], Any] | None = None
+    issuer: str | None = None
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -14,10 +13,11 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, Sample
 from p2pftl.data.datasets.arguments import LoaderSettings
 from p2pftl.data.datasets.items import MAX_CLASSES, hash_content
+from p2pftl.data.datasets.patients import name_stated_patients, name_unknown_patients
 from p2pftl.data.datasets.site_dataset import SiteDataset, find_class_names
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.grouping import collect_values
-from p2pftl.data.patients import merge_linked_patient_keys, pseudonymize_keys
+from p2pftl.data.patients import pseudonymize_keys
 from p2pftl.data.sources.listing import explain_missing_patients
 
 _PARTS = {"data": "", "validation": "val", "test": "test"}
@@ -57,7 +57,12 @@ def list_datasets(datasets: Sequence[SiteDataset], *, is_classified: bool) -> Ca
     ids = [_list_patient_ids(one, is_classified=is_classified) for one in datasets]
     has_labels = _check_all_or_none(datasets, labels, "a label", codes.INVALID_LABEL)
     has_patients = _check_all_or_none(datasets, ids, "a patient ID", codes.PATIENT_IDENTITY)
-    keys = [key for one, own in zip(datasets, ids, strict=True) for key in _name_patients(one, own)]
+    if has_patients:
+        keys, patient_notes = name_stated_patients(datasets, ids)
+    else:
+        keys = name_unknown_patients(datasets)
+        fix = "pass p2pftl.Data(dataset, patients=...)"
+        patient_notes = [explain_missing_patients(fix, "items")]
     patients = iter(pseudonymize_keys(keys))
     samples = tuple(
         DatasetSample(
@@ -74,11 +79,7 @@ def list_datasets(datasets: Sequence[SiteDataset], *, is_classified: bool) -> Ca
         for one, own in zip(datasets, labels, strict=True)
         for index, label in enumerate(own)
     )
-    notes = [*_note_copies(datasets, samples), *_note_random_items(datasets)]
-    if has_patients:
-        notes += _check_shared_patients(datasets, ids)
-    else:
-        notes.append(explain_missing_patients("pass p2pftl.Data(dataset, patients=...)", "items"))
+    notes = [*_note_copies(datasets, samples), *_note_random_items(datasets), *patient_notes]
     return Catalogue(
         samples,
         _name_classes(datasets, samples) if has_labels else ("all",),
@@ -190,40 +191,6 @@ def _check_all_or_none(
             fix = f"give {what} for every item of all datasets, or for none"
             raise DataError(code, problem, where=where, fix=fix)
     return has_values
-
-
-def _name_patients(dataset: SiteDataset, ids: Sequence[str]) -> list[str]:
-    """Return a key for the patient of each item. Without IDs, only copies share a key."""
-    if any(ids):
-        return [f"{dataset.name} {patient}" for patient in ids]
-    keys = [f"{dataset.name} {index}" for index in range(len(ids))]
-    return merge_linked_patient_keys(keys, (item.copy_key for item in dataset.survey.items))
-
-
-def _check_shared_patients(
-    datasets: Sequence[SiteDataset], ids: Sequence[Sequence[str]]
-) -> Iterator[DataWarning]:
-    """Yield a warning about IDs that occur at several sites.
-
-    Raises:
-        DataError: E306 if a held-out set has patients of another set of its site
-    """
-    known = [(dataset, set(own)) for dataset, own in zip(datasets, ids, strict=True)]
-    for position, (later, patients) in enumerate(known):
-        for earlier, others in known[:position]:
-            if later.site in ("", earlier.site) and (shared := patients & others):
-                problem = (
-                    f"{len(shared)} of its {len(patients)} patients are also in {earlier.name}"
-                )
-                fix = "remove these patients from one side, or give different people different IDs"
-                raise DataError(codes.PATIENT_IDENTITY, problem, where=later.name, fix=fix)
-    counts = Counter(patient for _, patients in known for patient in patients)
-    if repeated := sum(count > 1 for count in counts.values()):
-        problem = (
-            "occur at several sites, and are treated as different patients; if they are the same"
-            " people, scores are optimistic"
-        )
-        yield DataWarning(codes.PATIENT_IDENTITY, problem, repeated, len(counts), "patient IDs")
 
 
 def _note_copies(

@@ -69,7 +69,7 @@ class SiteDataset:
         argument: "data", "validation" or "test"
         site: name of its site, or "" if one dataset was given for all sites
         given_collate_fn: the function of its `DataLoader` or `Data`, or None if it has none
-        labels, patients: see `Data`. Empty if they were not given.
+        labels, patients, issuer: see `Data`. Empty if they were not given.
         loader: the settings of its `DataLoader`, or None if it was given without one
     """
 
@@ -80,6 +80,7 @@ class SiteDataset:
     labels: Sequence[int]
     patients: Sequence[str]
     loader: LoaderSettings | None = None
+    issuer: str = ""
 
     @cached_property
     def name(self) -> str:
@@ -136,7 +137,8 @@ class SiteDataset:
         items = [item.digest if survey.is_reproducible else item.label for item in survey.items]
         facts = self.name, len(items), items, survey.signature, self.labels, self.patients
         loader = astuple(self.loader) if self.loader else ()
-        return hash_content([*facts, *loader, *find_class_names(self.dataset)])
+        issuer = [("issuer", self.issuer)] if self.issuer else []
+        return hash_content([*facts, *loader, *find_class_names(self.dataset), *issuer])
 
     def _hash_sampled_items(self) -> bytes:
         count = len(self.dataset)
@@ -219,7 +221,8 @@ def _open_dataset(value: object, argument: str, site: str) -> SiteDataset:
         raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
     patients = _list_column(data.patients, len(dataset), f"the patients of {where}")
     indices = [*map(int, labels)]
-    return SiteDataset(argument, site, dataset, collate_fn, indices, patients, loader)
+    issuer = format_id(data.issuer)
+    return SiteDataset(argument, site, dataset, collate_fn, indices, patients, loader, issuer)
 
 
 def _read_loader_settings(loader: DataLoader[Any], where: str) -> LoaderSettings:

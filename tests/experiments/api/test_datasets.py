@@ -231,6 +231,48 @@ def test_one_dataset_is_split_by_class_and_keeps_patients_together() -> None:
         assert file.is_dir() or b"Doe " not in file.read_bytes()
 
 
+def make_site(seed: int, patients: Any, issuer: str | None = None) -> p2pftl.Data:
+    return p2pftl.Data(draw(seed, count=len(patients)), patients=patients, issuer=issuer)
+
+
+def test_patient_of_two_sites_is_never_both_trained_on_and_tested() -> None:
+    ids = {"north": [*range(40)], "south": [f"{k:03}" for k in range(25, 65)]}
+    data = {site: make_site(k, own) for k, (site, own) in enumerate(ids.items())}
+    parts = defaultdict(set)
+    for name, index, _, part in list_places(data=data):
+        parts[int(ids[name.split("'")[1]][index])].add(part)
+    assert len(parts) == 65
+    assert {len(own) for own in parts.values()} == {1}
+
+
+def test_sites_that_count_from_one_must_name_the_issuers_of_their_ids() -> None:
+    def list_items(north: str | None, south: str | None) -> list[tuple[str, int, str, str]]:
+        sites = {"north": make_site(0, range(20), north), "south": make_site(1, range(20), south)}
+        return list_places(data=sites)
+
+    with pytest.raises(P2pftlError, match=r"E306.*counted from 1(?s:.*)issuer"):
+        list_items(None, None)
+    with pytest.raises(P2pftlError, match=r"E306 data\['south'\].*no issuer"):
+        list_items("north", None)
+    assert len(list_items("north", "south")) == 40
+    shared = list_items("registry", "registry")
+    assert len({(index, part) for _, index, _, part in shared}) == 20
+    assert {twin for _, _, twin, part in shared if part == "train"} == {"north", "south"}
+
+
+@pytest.mark.parametrize("argument", ["validation", "test"])
+def test_held_out_patient_that_another_site_trains_on_is_refused(argument: str) -> None:
+    data = {"north": make_site(0, range(20)), "south": make_site(1, range(20, 40))}
+    held_out = {"north": make_site(2, [39, 50, 51, 52]), "south": make_site(3, range(60, 64))}
+    with pytest.raises(P2pftlError, match=r"E306.*1 of its 4 patients are also in data\['south'"):
+        list_places(data=data, **{argument: held_out})
+
+
+def test_item_that_two_sites_hold_is_never_both_trained_on_and_tested() -> None:
+    rows = list_places(data={"north": draw(0, count=40), "south": draw(0, count=40)})
+    assert len({(index, part) for _, index, _, part in rows}) == 40
+
+
 def test_each_twin_gets_the_dataset_of_its_own_key() -> None:
     scenario = {"rounds": 1, "data": {"test": 0.34}, "topology": {"use": "line", "twins": 2}}
     data = {"site1": TensorDataset(*draw(1, count=24)), "site10": make_sites()["south"]}
@@ -242,14 +284,14 @@ def test_each_twin_gets_the_dataset_of_its_own_key() -> None:
     assert len(trained) == 19
 
 
-def test_repeated_items_stay_together_and_copies_at_another_site_are_a_warning() -> None:
+def test_repeated_items_stay_together_and_copies_in_a_given_test_set_are_a_warning() -> None:
     oversampled = Subset(TensorDataset(*draw(0, count=30)), [*range(30)] * 2)
     run = train(model=Net, data=oversampled, topology={"twins": 2})
     rows = list_places(data=oversampled, topology={"twins": 2})
     places = {(index % 30, twin, part) for _, index, twin, part in rows}
     assert len(places) == 30
     assert not list_findings(run, "E305")
-    (finding,) = list_findings(train(model=Net, data={"a": draw(0), "b": draw(0)}), "E305")
+    (finding,) = list_findings(train(model=Net, data={"a": draw(0)}, test=draw(0)), "E305")
     assert finding.level.name == "WARNING"
 
 
