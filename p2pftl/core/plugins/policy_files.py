@@ -29,7 +29,7 @@ from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_loader
 from pathlib import Path
 from types import ModuleType
-from typing import Any, cast
+from typing import Any, Self, cast
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, describe_os_error, suggest_name
@@ -92,6 +92,10 @@ class PolicyFile(SourceLoader):
         """Find the module of this file, as an entry of `sys.meta_path`."""
         return spec_from_loader(name, self) if name == self.module_name else None
 
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        _rename_module_of_members(module, _ModuleName(self))
+
     def import_module(self) -> ModuleType:
         """Import the file once per process and return its module. Exceptions propagate."""
         with _import_lock:
@@ -137,6 +141,43 @@ class NetworkFile(PolicyFile):
             add_project_folder(Path(self.origin).parent)
         with record_imports(self.module_name):
             return super().import_module()
+
+
+class _ModuleName(str):
+    """The name of a file's module. Unpickling it imports the file, and gives the plain name.
+
+    Pickle refers to a class or function by the name of its module. A worker of a `DataLoader` or of
+    `multiprocessing` is a new process, and could not find the module by that name alone.
+    """
+
+    __slots__ = ("file",)
+    file: PolicyFile
+
+    def __new__(cls, file: PolicyFile) -> Self:
+        name = super().__new__(cls, file.module_name)
+        name.file = file
+        return name
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _import_for_pickle, (self.file,)
+
+
+def _import_for_pickle(file: PolicyFile) -> str:
+    if file.module_name not in sys.modules:
+        import_policy_file(file)
+    return file.module_name
+
+
+def _rename_module_of_members(owner: ModuleType | type, name: _ModuleName) -> None:
+    """Set `__module__` of the classes and functions that the module `name` defines in `owner`."""
+    for member in list(vars(owner).values()):
+        defined = member.__func__ if isinstance(member, staticmethod) else member
+        module = getattr(defined, "__module__", None) if callable(defined) else None
+        if module == name and module is not name and hasattr(defined, "__qualname__"):
+            with suppress(AttributeError):  # a bound method, which is pickled by its object
+                defined.__module__ = name
+            if isinstance(defined, type):
+                _rename_module_of_members(defined, name)
 
 
 @dataclass(frozen=True)
