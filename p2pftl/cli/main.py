@@ -48,7 +48,7 @@ from p2pftl.core.errors import UsageError, describe_os_error
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.bundled_scenarios import resolve_scenario_name
 from p2pftl.core.utils.progress import track_activity
-from p2pftl.core.utils.resources import reduce_garbage_collection
+from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.core.utils.terminal_text import format_count, print_text
 
 if TYPE_CHECKING:
@@ -408,7 +408,7 @@ def main() -> None:
     """Run the command line and exit the process."""
     # The thread pools of numpy and torch give no speed-up here, and would intercept signals.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    reduce_garbage_collection()
+    tune_own_process()
     code: int | str | None = 1
     try:
         app(prog_name="p2pftl")

@@ -10,13 +10,13 @@ import sys
 from pathlib import Path
 
 from p2pftl.cli.main import app
-from p2pftl.core.utils.resources import reduce_garbage_collection
+from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.experiments.comparison.process_pool import STATUSES
 
 
 def main() -> None:
     """Run commands until the standard input ends."""
-    reduce_garbage_collection()
+    tune_own_process()
     replies = os.dup(sys.stdout.fileno())
     for line in sys.stdin:
         log_file, *arguments = json.loads(line)

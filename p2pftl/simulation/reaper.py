@@ -28,20 +28,17 @@ class CleanupProcess:
     """A handle to the helper process that cleans up if the current process is killed."""
 
     def __init__(self) -> None:
-        marker = f"{os.getpid()}-{os.urandom(8).hex()}"
+        self.marker = f"{os.getpid()}-{os.urandom(8).hex()}"
         # Drop an inherited marker, so that an ancestor's reaper does not kill this reaper.
         environment = {key: value for key, value in os.environ.items() if key != MARKER_VARIABLE}
         self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", __name__, str(os.getpid()), marker],
+            [sys.executable, "-P", "-m", __name__, str(os.getpid()), self.marker],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             env=environment,
             start_new_session=True,  # out of reach of the terminal and its Ctrl-C
         )
-        os.environ[MARKER_VARIABLE] = marker
-        # Ray's processes write their titles over their environment unless this is set
-        os.environ["SPT_NOENV"] = "1"
 
     @property
     def is_running(self) -> bool:
@@ -90,7 +87,21 @@ def start_cleanup_process() -> CleanupProcess:
         _reapers.pop().stop_without_cleanup()  # closes its pipe
     if not _reapers:
         _reapers.append(CleanupProcess())
+    os.environ[MARKER_VARIABLE] = _reapers[-1].marker
+    # Ray's processes write their titles over their environment unless this is set
+    os.environ["SPT_NOENV"] = "1"
     return _reapers[-1]
+
+
+@contextmanager
+def end_new_cleanup_process() -> Iterator[None]:
+    """End the cleanup process after the `with` block, if it was started within it."""
+    before = list(_reapers)
+    try:
+        yield
+    finally:
+        if _reapers != before:
+            _end_reaper()
 
 
 @atexit.register

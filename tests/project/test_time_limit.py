@@ -20,7 +20,7 @@ limited = pytest.mark.timeout(1, func_only=True)
 
 @limited
 def test_socket():
-    signal.setitimer(signal.ITIMER_REAL, 0)  # as each run of a scenario does
+    signal.setitimer(signal.ITIMER_REAL, 0)  # as a run with a time limit does
     silent_peer, other = socket.socketpair()
     with silent_peer, other:
         silent_peer.recv(1)

@@ -1,7 +1,7 @@
 """A pytest plugin that fails a test at its time limit, and reports what the test waited for.
 
 The limits are those of pytest-timeout, but neither of its own methods fits. Its signal is SIGALRM,
-whose timer each run of a scenario resets. Its thread ends the whole process, so pytest-xdist can
+whose timer a run with a time limit takes. Its thread ends the whole process, so pytest-xdist can
 only report that a worker has crashed.
 """
 

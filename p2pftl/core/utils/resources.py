@@ -17,6 +17,7 @@ GPU_QUERY = ("nvidia-smi", "--query-gpu=index,uuid,memory.free", "--format=csv,n
 GPU_QUERY_TIMEOUT = 30.0  # seconds
 CGROUP_LIST = Path("/proc/self/cgroup")
 CGROUP_ROOT = Path("/sys/fs/cgroup")
+_is_own_process = False
 
 
 @dataclass(frozen=True)
@@ -45,13 +46,21 @@ def count_usable_cores() -> int:
     return min([cores or 1, *map(math.ceil, _read_cgroup_quotas())])
 
 
-def reduce_garbage_collection() -> None:
-    """Run the garbage collector less often, which makes importing torch a fifth faster.
+def tune_own_process() -> None:
+    """Mark this process as p2pftl's own, and run its garbage collector less often.
 
-    This affects the whole process. Call it in commands and workers, never in a user's program.
+    Importing torch becomes a fifth faster. This affects the whole process, and cannot be undone.
+    Call it in commands and workers, never in a user's program.
     """
+    global _is_own_process
+    _is_own_process = True
     gc.freeze()  # imported objects live until exit, so the garbage collector can skip them
     gc.set_threshold(GC_THRESHOLD)
+
+
+def is_own_process() -> bool:
+    """Return whether this process is a command or worker of p2pftl, and not a user's program."""
+    return _is_own_process
 
 
 def measure_usable_memory() -> int:

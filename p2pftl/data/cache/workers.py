@@ -29,7 +29,7 @@ from p2pftl.core.utils.import_path import export_import_path
 from p2pftl.core.utils.resources import (
     count_usable_cores,
     measure_free_memory,
-    reduce_garbage_collection,
+    tune_own_process,
 )
 
 BATCHES_AHEAD = 2  # queued per worker, so that no worker idles while the caller uses a result
@@ -147,7 +147,7 @@ def _serve(connection: Connection) -> None:
 
 
 if __name__ == "__main__":
-    reduce_garbage_collection()
+    tune_own_process()
     for module in sys.argv[2:]:
         import_module(module)
     with suppress(EOFError, OSError):  # the parent is gone

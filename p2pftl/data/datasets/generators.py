@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from p2pftl.core.utils.random_states import preserve_random_states
 from p2pftl.core.utils.rng import derive_seed
 
 Generators = Mapping[str, Any]
@@ -106,13 +107,6 @@ def draw_from_each(generators: Generators) -> list[float]:
 @contextmanager
 def use_seed(seed: int, generators: Generators = GLOBAL_GENERATORS) -> Iterator[None]:
     """Seed the generators, and restore the states of the global ones after the `with` block."""
-    torch_state = torch.get_rng_state()
-    numpy_state = np.random.get_state()
-    python_state = random.getstate()
-    seed_generators(generators, seed)
-    try:
+    with preserve_random_states():
+        seed_generators(generators, seed)
         yield
-    finally:
-        torch.set_rng_state(torch_state)
-        np.random.set_state(numpy_state)
-        random.setstate(python_state)

@@ -17,6 +17,7 @@ from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.csv_cells import unescape_formula
 from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.core.utils.optional import require_packages
+from p2pftl.experiments.api.callers_process import preserve_process
 from p2pftl.experiments.api.models import PathOrText
 from p2pftl.experiments.api.running import restore_torch_settings
 from p2pftl.experiments.api.scenarios import resolve_scenario_arguments
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 DEFAULT_METHODS = ("gossip", "fedavg", "local", "pooled")
 
 
+@preserve_process()
 @show_notices()
 def compare(
     scenario: PathOrText | Mapping[str, object] | None = None,

@@ -13,6 +13,7 @@ from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.core.plugins.given_objects import GivenObject, provide_objects
 from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.logs import notices, show_notices
+from p2pftl.experiments.api.callers_process import preserve_process
 from p2pftl.experiments.api.images import ShapedArray, convert_batch, convert_items
 from p2pftl.experiments.api.policy_objects import convert_objects
 from p2pftl.experiments.api.tables import make_table
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 PathOrText = str | PathLike[str]
 
 
+@preserve_process()
 @show_notices()
 def load_model(
     path: PathOrText, *, model: object = None, task: object = None, trust: bool = False
@@ -84,6 +86,7 @@ class Model:
         """
         return self._trained.users_network
 
+    @preserve_process()
     @show_notices()
     @show_progress()
     def predict(
@@ -168,6 +171,7 @@ class Model:
         except OSError as error:  # a write error, since the readers raise their own error types
             raise trained_model.make_write_error(masks, error) from None
 
+    @preserve_process()
     @show_notices()
     @show_progress()
     def what_if(
@@ -244,6 +248,7 @@ class Model:
         table.attrs["findings"] = result.to_document()["findings"]
         return table
 
+    @preserve_process()
     @show_notices()
     def export(self, format: str = "torch", out: PathOrText | None = None) -> Path:
         """Export the model to a file that runs without p2pftl, and return the path.

@@ -13,6 +13,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.given_objects import list_given_objects
 from p2pftl.core.plugins.trust import grant_trust
 from p2pftl.core.utils.logs import notices, show_notices
+from p2pftl.experiments.api.callers_process import preserve_process
 from p2pftl.experiments.api.models import PathOrText
 from p2pftl.experiments.api.runs import Run, open
 from p2pftl.experiments.api.scenarios import resolve_scenario_arguments
@@ -25,6 +26,7 @@ from p2pftl.reporting.report.terminal.progress_bar import show_progress
 from p2pftl.scenario.load import load_scenario
 
 
+@preserve_process()
 @show_notices()
 def run(
     scenario: PathOrText | Mapping[str, object] | None = None,

@@ -14,6 +14,7 @@ HANDLED_SIGNALS = (*SIGNALS, signal.SIGALRM)
 GRACE = 3.0  # seconds of cleaning up during which further signals are ignored
 SAVE_PATIENCE = 5.0  # seconds from a signal until the run must be ready to be saved
 REPEAT_SECONDS = 1.0  # a signal repeated within this time does not force an immediate stop
+AT_ONCE = 1e-6  # seconds until an overdue alarm rings; 0 would cancel it
 
 
 @contextmanager
@@ -41,6 +42,9 @@ class InterruptHandler:
     are ignored for GRACE seconds. Within `defer_stop_for_checkpoint()` the run may save itself
     before it ends.
 
+    The process has only one alarm. It is borrowed for a time limit, or after a stop signal, and
+    otherwise stays with the caller.
+
     Args:
         time_limit: seconds after which the run ends as if by a signal; None for no limit
     """
@@ -53,6 +57,7 @@ class InterruptHandler:
         self._previous_handlers: dict[
             signal.Signals, Callable[[int, FrameType | None], object] | int | None
         ] = {}
+        self._previous_alarm: tuple[float, float] | None = None  # monotonic due time, interval
         self._is_interruptible = False
         self._cleaning_up = False
         self._ignore_until = 0.0
@@ -83,8 +88,6 @@ class InterruptHandler:
                 continue
             self._previous_handlers.setdefault(number, before)
             signal.signal(number, self._handle_signal)
-        before = signal.signal(signal.SIGALRM, self._handle_alarm)
-        self._previous_handlers.setdefault(signal.SIGALRM, before)
 
     @contextmanager
     def allow_interrupts(self) -> Iterator[None]:
@@ -116,13 +119,12 @@ class InterruptHandler:
             raise
         finally:
             self._saves_first = False
-            if self.stop_requested and threading.current_thread() is threading.main_thread():
-                signal.setitimer(signal.ITIMER_REAL, 0)
+            self.let_checkpoint_finish()
 
     def let_checkpoint_finish(self) -> None:
         """Let a checkpoint finish saving after a stop signal, unless another signal arrives."""
         if self.stop_requested:
-            signal.setitimer(signal.ITIMER_REAL, 0)
+            self._cancel_alarm()
 
     @contextmanager
     def delay_interrupts(self) -> Iterator[None]:
@@ -185,7 +187,7 @@ class InterruptHandler:
         # Within `defer_stop_for_checkpoint`, the first signal only starts a timer. Its alarm then
         # acts as a second signal.
         if self._saves_first and is_first:
-            signal.setitimer(signal.ITIMER_REAL, SAVE_PATIENCE)
+            self._set_alarm(SAVE_PATIENCE)
             self._ignore_until = time.monotonic() + REPEAT_SECONDS
             return
         if self._saves_first and time.monotonic() < self._ignore_until:
@@ -195,14 +197,27 @@ class InterruptHandler:
             self._ignore_until = time.monotonic() + GRACE
             raise KeyboardInterrupt
 
+    def _set_alarm(self, seconds: float) -> None:
+        before = signal.signal(signal.SIGALRM, self._handle_alarm)
+        left, interval = signal.setitimer(signal.ITIMER_REAL, seconds)
+        if signal.SIGALRM not in self._previous_handlers:
+            self._previous_handlers[signal.SIGALRM] = before
+            self._previous_alarm = (time.monotonic() + left, interval) if left else None
+
+    def _cancel_alarm(self) -> None:
+        if signal.SIGALRM in self._previous_handlers:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+
     def __enter__(self) -> InterruptHandler:
         self.install()
         if self.time_limit is not None:
-            signal.setitimer(signal.ITIMER_REAL, self.time_limit)
+            self._set_alarm(self.time_limit)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._previous_handlers:
-            signal.setitimer(signal.ITIMER_REAL, 0)
+        self._cancel_alarm()
         for number, before in self._previous_handlers.items():
             signal.signal(number, before if before is not None else signal.SIG_DFL)
+        if self._previous_alarm:
+            due, interval = self._previous_alarm
+            signal.setitimer(signal.ITIMER_REAL, max(due - time.monotonic(), AT_ONCE), interval)

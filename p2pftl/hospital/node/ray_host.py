@@ -11,7 +11,7 @@ import ray
 from ray.exceptions import RayError
 
 from p2pftl.core.errors import P2pftlError
-from p2pftl.core.utils.resources import reduce_garbage_collection
+from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.hospital.node.host import Host, HostDied, HostOutputs, raise_if_error
 from p2pftl.simulation.ray.actor_log import log_events, open_actor_log
 from p2pftl.simulation.ray.cluster import CHECK_INTERVAL, RayCluster
@@ -22,7 +22,7 @@ class LiveTwinActor(Host):
 
     def __init__(self, name: str) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        reduce_garbage_collection()
+        tune_own_process()
         open_actor_log()
         super().__init__(name)
 

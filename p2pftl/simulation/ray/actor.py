@@ -27,7 +27,7 @@ import ray
 
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.progress import Progress, list_progress
-from p2pftl.core.utils.resources import reduce_garbage_collection
+from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.cpu_slots import CpuSlots
 from p2pftl.simulation.event_queue import MessageInTransit, StepResult
@@ -129,7 +129,7 @@ class WorkerActor:
         self._names = names
         if gpu is not None:
             os.environ["CUDA_VISIBLE_DEVICES"] = gpu
-        reduce_garbage_collection()
+        tune_own_process()
         open_actor_log()
         self._log = SimulationLog()
         signal.signal(signal.SIGINT, signal.SIG_IGN)

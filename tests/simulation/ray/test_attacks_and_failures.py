@@ -93,7 +93,8 @@ def test_stop_signal_ends_a_start_that_hangs_without_another_attempt(
     number: int, code: int, scenario: Path, tmp_path: Path, short: Path
 ) -> None:
     limits = {"RAY_gcs_server_port_wait_time_s": str(int(NEVER)), "HOME": str(tmp_path)}
-    with Watched(scenario, *OPTIONS, out=tmp_path / "out", temporary=short, **limits) as run:
+    options = [*OPTIONS, f"--time-limit={NEVER:.0f}s"]
+    with Watched(scenario, *options, out=tmp_path / "out", temporary=short, **limits) as run:
         server = find_ray_process(short, "gcs_server")
         server.suspend()
         run.signal(number)
