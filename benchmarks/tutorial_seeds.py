@@ -28,7 +28,7 @@ SITES = (SMALL_SITE, "north", "south")
 METHOD = {
     "rounds": 3,
     "method": "gossip_lda",
-    "privacy": {"epsilon": 3},
+    "privacy": {"epsilon": 3, "randomness": "seed"},
     "secure_aggregation": {},
 }
 SYNTHETIC_DATA = {"use": "dicom", "classes": list(CLASSES), "validation": 0.1}

@@ -16,7 +16,6 @@ privacy:
   epsilon: 8                 # for the whole run; the noise of each twin is found from it
   delta: 1.0e-5
   clip: 1.0
-  randomness: seed           # a simulation; real patients need `system`
 
 variants:                    # p2pftl compare tells what it costs
   plain: {privacy: null}

@@ -602,6 +602,7 @@ def build_federation(scenario: Scenario) -> Federation:
     # List the data, and run the checks that depend on it.
     catalogue = list_scenario_samples(scenario, scanners)
     scenario = _adopt_detected_colour(data.source.adopt_catalogue(scenario, catalogue), catalogue)
+    scenario = _choose_randomness(scenario, catalogue)
     scenario.task.check_data(catalogue)
     if policy := scenario.public_predictions:
         fitted = fit_to_public_images(policy, scenario.data.source, catalogue)
@@ -671,6 +672,21 @@ def _adopt_detected_colour(scenario: Scenario, catalogue: Catalogue) -> Scenario
         check_colour_is_declared(scenario, catalogue)
     source = replace(source, colour=True)  # type: ignore[type-var]
     return replace(scenario, data=replace(scenario.data, source=source))
+
+
+def _choose_randomness(scenario: Scenario, catalogue: Catalogue) -> Scenario:
+    """Resolve `privacy.randomness: auto`. The noise is secret unless nobody needs its protection.
+
+    Raises:
+        ScenarioError: E165 for a setting that secret noise does not cover
+    """
+    if scenario.privacy is None or scenario.privacy.randomness != "auto":
+        return scenario
+    privacy = replace(scenario.privacy, randomness="seed" if catalogue.synthetic else "system")
+    for conflict in privacy.find_split_conflicts(scenario):
+        where = str(conflict.path)
+        raise ScenarioError(conflict.code, conflict.problem, where=where, fix=conflict.fix)
+    return replace(scenario, privacy=privacy)
 
 
 def check_colour_is_declared(scenario: Scenario, catalogue: Catalogue) -> None:

@@ -47,8 +47,8 @@ class DataSection:
         left_out_sites: names of external test sites, which have patients but no twin. Every model
             is tested on these sites, and none is trained on them
         labelled_patients: for a twin's name, the number of its patients that it may train and
-            validate on. They are drawn with `seed`, and all its other patients are tested. It is
-            refused with `privacy.randomness: system`, because epsilon does not cover the draw
+            validate on. They are drawn with `seed`, and all its other patients are tested. With
+            `privacy` it needs seeded noise, because epsilon does not cover the draw
         permuted_labels: names of twins whose class numbers are reversed in their training,
             validation and test images. With two classes, this swaps the labels
         seed: random seed of the partition, the held-out patients and synthetic images. null uses

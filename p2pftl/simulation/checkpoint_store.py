@@ -15,7 +15,7 @@ from p2pftl.core.errors import CheckpointError, describe_os_error
 from p2pftl.core.events import EVENT_TYPES, PrivacySpent
 from p2pftl.core.utils.atomic_write import make_private_folder, sync_folder, write_atomically
 from p2pftl.core.utils.state_codec import check_state_file, pack_state, unpack_state
-from p2pftl.learning.privacy.ledger import LEDGER_TYPES, LedgerContent
+from p2pftl.learning.privacy.ledger import LEDGER_TYPES, LedgerContent, SimulatedLedger
 from p2pftl.simulation.participant_state import SavedParticipant, SchedulerState
 from p2pftl.twin.io import Output, Peer
 from p2pftl.twin.twin import Twin
@@ -23,6 +23,7 @@ from p2pftl.twin.twin import Twin
 PRIVATE = 0o600  # permissions: parameters can reveal training data
 GENERATION_PREFIX = "checkpoint-"
 CONTENTS_FILE = "contents.state"
+RELEASES_SUFFIX = ".releases"
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
@@ -34,9 +35,9 @@ class CheckpointStore:
 
     Attributes:
         every: number of rounds between saved states. The initial state is also saved.
-        privacy_folder: folder for each twin's DP-SGD step count, None to write no such files. A
-            resumed run repeats rounds. With seeded noise they are bit-identical and reveal nothing
-            new, but with system randomness they must be charged again.
+        privacy_folder: folder for what each twin has spent, None to write no such files. A resumed
+            run repeats rounds. With seeded noise they are bit-identical and reveal nothing new.
+            With secret noise, a twin sends the same statistics again, and pays for new training.
         durable: whether a state must survive a power failure
     """
 
@@ -121,18 +122,45 @@ class CheckpointStore:
         try:
             steps = int(file.read_text(encoding="ascii"))
         except OSError, ValueError:
-            problem = "the record of the spent privacy budget cannot be read"
-            fix = "restore the file, or start a new run"
-            raise CheckpointError(
-                codes.DAMAGED_PRIVACY_BUDGET, problem, where=str(file), fix=fix
-            ) from None
+            raise _explain_damaged_budget(file) from None
         cast(Any, peer).privacy.restore(steps, crashes=0)
+
+    def save_releases(self, name: str, ledger: SimulatedLedger) -> None:
+        """Write a twin's releases with secret noise, which a resumed run must repeat.
+
+        Raises:
+            CheckpointError: E509, if the file cannot be written
+        """
+        if self.privacy_folder:
+            file = self.privacy_folder / f"{name}{RELEASES_SUFFIX}"
+            with translate_disk_errors("the record of the spent privacy budget"):
+                make_private_folder(file.parent)
+                write_atomically(file, pack_state(ledger.releases), mode=PRIVATE, durable=True)
+
+    def load_releases(self, name: str, ledger: SimulatedLedger) -> None:
+        """Give a newly built twin's ledger the releases that the run has already made.
+
+        Raises:
+            CheckpointError: E511, if the file is damaged
+        """
+        file = self.privacy_folder and self.privacy_folder / f"{name}{RELEASES_SUFFIX}"
+        if file and file.exists():
+            try:
+                ledger.releases = read_state_file(file)
+            except CheckpointError:
+                raise _explain_damaged_budget(file) from None
 
     def _find_privacy_file(self, peer: Peer) -> Path | None:
         budget = peer.privacy if isinstance(peer, Twin) else None
-        if not (self.privacy_folder and budget) or budget.mechanism.privacy.randomness != "system":
+        if not (self.privacy_folder and budget) or budget.mechanism.privacy.randomness == "seed":
             return None
         return self.privacy_folder / f"{peer.name}.steps"
+
+
+def _explain_damaged_budget(file: Path) -> CheckpointError:
+    problem = "the record of the spent privacy budget cannot be read"
+    fix = "restore the file, or start a new run"
+    return CheckpointError(codes.DAMAGED_PRIVACY_BUDGET, problem, where=str(file), fix=fix)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -137,7 +137,9 @@ class Worker:
         build = self.build_participant
         peer = build(name)
         self.store.load_dp_step_count(peer)
-        return SimulatedParticipant(peer, build.simulated_network, build.get_speed(name))
+        member = SimulatedParticipant(peer, build.simulated_network, build.get_speed(name))
+        self.store.load_releases(name, member.ledger)
+        return member
 
     def start_participants(self, names: Iterable[str]) -> list[StepResult]:
         """Create and start the named participants, and return their first step results."""
@@ -244,11 +246,14 @@ class Worker:
     def _advance(self, name: str, until: float) -> StepResult:
         member = self.members[name]
         ledger_before = member.ledger.content
+        releases_before = member.ledger.releases
         with label_activities(name):
             step = member.advance(until)
         self.store.save_dp_step_count(
             member.peer, step.events
         )  # before the step's messages are sent
+        if member.ledger.releases is not releases_before:
+            self.store.save_releases(name, member.ledger)
         if member.ledger.content is not ledger_before:
             self.store.save_ledger(name, member.ledger.content)
         unsaved = self._unsaved.get(name, 0) + step.round_done

@@ -13,7 +13,7 @@ previews: false
 
 variants:
   plain: {}
-  epsilon-8: {privacy: {epsilon: 8}}
-  epsilon-1: {privacy: {epsilon: 1}}
+  epsilon-8: {privacy: {epsilon: 8, randomness: seed}}
+  epsilon-1: {privacy: {epsilon: 1, randomness: seed}}
 
 tune: {trials: 5, values: {training.lr: [0.003, 0.01, 0.03, 0.1, 0.3]}}

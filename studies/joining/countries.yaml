@@ -32,7 +32,7 @@ variants:
   # A private run divides the patients differently, and therefore has a local baseline of its own.
   private:
     data: &alone {per_patient: true}
-    privacy: {epsilon: 3, public: ../countries.safetensors}
+    privacy: {epsilon: 3, randomness: seed, public: ../countries.safetensors}
     secure_aggregation: {k: 3}
   private-local: {data: *alone, method: local, knowledge: {use: lda}}
   # DP-SGD spreads the budget over a fixed number of rounds, and refuses a balanced loss.
@@ -40,7 +40,7 @@ variants:
     data: *alone
     method: fedavg
     knowledge: null
-    privacy: {epsilon: 3}
+    privacy: {epsilon: 3, randomness: seed}
     rounds: 10
     training: {batch: 64, epochs: 1, momentum: 0.9, lr: 0.05}
     evaluate: {every: 10}

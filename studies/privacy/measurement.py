@@ -43,7 +43,7 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     nodules = embed_nodules(plan)
     projections = {"ct": project(plan, str(out / "public")), "synthetic": project(plan, None)}
     (public := out.resolve() / "public.safetensors").write_bytes(projections["ct"].to_bytes())
-    privacy = {"epsilon": EPSILON, "public": str(public)}
+    privacy = {"epsilon": EPSILON, "randomness": "seed", "public": str(public)}
     # A run that can be extended keeps its ledgers, which hold the total; that takes two rounds.
     p2pftl.run(
         file, out=out / "private", force=True, report=False, rounds=2,

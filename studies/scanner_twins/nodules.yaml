@@ -17,7 +17,7 @@ variants:
   gossip: {}
   pooled: {method: pooled, knowledge: {use: lda}}
   local: {method: local, knowledge: {use: lda}}
-  private: {privacy: {epsilon: 3, public: ../nodules.safetensors}, secure_aggregation: {k: 3}}
+  private: {privacy: {epsilon: 3, randomness: seed, public: ../nodules.safetensors}, secure_aggregation: {k: 3}}
   fedavg: &head
     method: fedavg
     knowledge: null

@@ -15,7 +15,7 @@ variants:
   pooled: {method: pooled, knowledge: {use: lda}}
   local: {method: local, knowledge: {use: lda}}
   private:                      # privacy needs named patients, so a table names the same blocks
-    privacy: {epsilon: 3, public: ../slices.safetensors}
+    privacy: {epsilon: 3, randomness: seed, public: ../slices.safetensors}
     secure_aggregation: {k: 3}
     data: {block: null, manifest: ../slices.csv}
   fedavg: &head

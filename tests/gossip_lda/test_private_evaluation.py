@@ -37,7 +37,7 @@ from tests.support.toys import Outcome, Toy, Wire, conduct, simulate, toy
 
 LAYOUT = replace(lda_sites.LAYOUT, shapes=((2, WIDTH), (2,)))
 PROJECTION = Projection(np.zeros(WIDTH), np.eye(WIDTH) / WIDTH**0.5)
-PRIVACY = Privacy(epsilon=3, evaluate=True)
+PRIVACY = Privacy(epsilon=3, randomness="seed", evaluate=True)
 PATIENTS = 100  # of each twin, in each split
 NAMES = ("ct-01", "ct-02", "ct-03", "ct-04")
 

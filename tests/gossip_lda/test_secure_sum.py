@@ -52,7 +52,7 @@ from tests.support.policies.lda_sites import (
 from tests.support.simulation.restarts import simulate_with_restarts
 from tests.support.toys import Outcome, Toy, Wire, conduct, simulate, toy
 
-PRIVACY = Privacy(epsilon=3)
+PRIVACY = Privacy(epsilon=3, randomness="seed")
 PROJECTION = Projection(np.zeros(WIDTH), np.eye(WIDTH))
 KINDS = {"secure": (None, True), "private": (PRIVACY, False), "both": (PRIVACY, True)}
 

@@ -31,7 +31,7 @@ from p2pftl.experiments.inference.card_checks import (
 from p2pftl.experiments.runner.code_identity import list_changed_modules
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PUBLIC_MODEL_FILE
 from p2pftl.learning.config import CustomModelSpec, Device, DeviceChoice
-from p2pftl.learning.networks.model_file import read_model_file
+from p2pftl.learning.networks.model_file import read_card, read_model_file
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.probes import (
     PROBE_COUNT,
@@ -375,15 +375,20 @@ def find_public_model_file(run: Path) -> Path:
     """Return the file of the public model, which was fitted only to summed noisy statistics.
 
     Raises:
-        CheckpointError: E501 if the run has no such model
+        CheckpointError: E501 if the run has no such model, or one whose noise is not secret
     """
     file = run / MODELS_FOLDER / PUBLIC_MODEL_FILE
     if not file.is_file():
         fix = (
-            "give the folder of a run with method: gossip_lda, privacy and models: all, after its"
-            " twins have finished with a valid total"
+            "give the folder of a run with method: gossip_lda, privacy with randomness: system and"
+            " models: all, after its twins have finished with a valid total"
         )
         raise CheckpointError(codes.RUN_NOT_FOUND, "found no public model", where=str(run), fix=fix)
+    card = read_card(file)
+    if card and card["privacy"]["randomness"] == "seed":
+        problem = "found no model that may be published: its noise follows from the seed"
+        fix = "start a new run with privacy.randomness: system"
+        raise CheckpointError(codes.RUN_NOT_FOUND, problem, where=str(run), fix=fix)
     return file
 
 

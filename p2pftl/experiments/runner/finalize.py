@@ -239,7 +239,8 @@ def _format_results(
         yield f"spread: {gaps}"
     if "public_model" in document:
         yield f"public model: {describe_public_scores(document['public_model'])}"
-    if (folder / MODELS_FOLDER / PUBLIC_MODEL_FILE).is_file():
+    is_secret = document.get("privacy", {}).get("randomness") == "system"
+    if is_secret and (folder / MODELS_FOLDER / PUBLIC_MODEL_FILE).is_file():
         yield f"for publication: p2pftl export {shlex.quote(str(folder))} --public"
     yield from filter(None, [outcome.cache])
     if not at_site:

@@ -54,6 +54,9 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
     """
     scenario = plan.scenario
     restrictions = [STAYS_AT_SITE] if scenario.releases_private_statistics else []
+    is_seeded = scenario.privacy is not None and scenario.privacy.randomness == "seed"
+    if is_seeded and scenario.uses_dp_sgd and not plan.catalogue.synthetic:
+        restrictions = [SEEDED_NOISE]
     common = _describe_scenario(plan)
     inputs = _describe_inputs(plan, plan.catalogue.input_facts)
     # One patient with a labelled study would change the unit, so a private model states none.
@@ -128,8 +131,6 @@ def describe_public_model(plan: Plan, state: RunState, twin: str) -> dict[str, o
     assert plan.projection is not None
     attacks = [one.text for one in assess(Evidence(state)) if one.code == codes.SCRIPTED_ATTACK]
     caveats = [*PUBLIC_CAVEATS, *attacks]
-    if privacy.randomness == "seed":
-        caveats.append(SEEDED_NOISE)
     unit = state.facts.privacy["unit"]
     if plan.scenario.runs_at_live_site:  # the sites' files may name patients in different ways
         unit = privacy.unit

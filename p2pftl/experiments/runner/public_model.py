@@ -2,6 +2,7 @@
 
 The public model is the initial network with the head of the noisy total. Its file depends only on
 the scenario and on the noisy totals, so it costs no further privacy budget and may be published.
+A run with seeded noise has none.
 
 One member can ruin that model with valid statistics of false data. The site therefore tests it on
 its own patients. The result depends on them, so it is stored outside the model's file and folder.
@@ -42,6 +43,8 @@ def choose_twin_for_public_model(plan: Plan, state: RunState, twins: Collection[
     """
     if not plan.scenario.releases_private_statistics or plan.scenario.models != "all":
         return None
+    if plan.scenario.privacy and plan.scenario.privacy.randomness == "seed":
+        return None  # whoever knows or guesses the seed can remove the noise
     totals = state.records.totals
     holders = [name for name in twins if name in totals and totals[name].members]
     return max(holders, key=lambda name: len(totals[name].members), default=None)

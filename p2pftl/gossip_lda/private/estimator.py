@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 
@@ -21,7 +22,7 @@ from p2pftl.gossip_lda.private.heads import fit_private_site_head, standardise_h
 from p2pftl.gossip_lda.record import DenseRecord, Record
 from p2pftl.learning.lda.projection import Floats, Projection
 from p2pftl.learning.lda.ridge import LinearHead
-from p2pftl.learning.lda.site_rows import SiteRows
+from p2pftl.learning.lda.site_rows import Labels, SiteRows
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.twin.transport.value_checks import MAX_VALUE
@@ -63,7 +64,8 @@ class PrivateEstimator(Estimator):
         return unreleased & (patients >= self.statistics.limits.min_patients)
 
     def compute_batch(self, rows: RowMask, round: int, noise_share: float) -> Floats:
-        return self._add_noise(self._sum_clipped(rows), round, noise_share)
+        patients = self.statistics.site.train[0].patients[rows]
+        return self._add_noise(self._sum_clipped(rows), patients, round, noise_share)
 
     def release_test_scores(
         self, total: Record, images: SiteRows | None, round: int, noise_share: float
@@ -78,17 +80,20 @@ class PrivateEstimator(Estimator):
             images: the test images to count, or None to release only noise
         """
         histogram = np.zeros((2, BINS))
+        patients = np.zeros(0, np.int64)
         if images is not None:
+            patients = images.patients
             with np.errstate(all="ignore"):  # an attacker's backbone may overflow
                 histogram = sum_patient_histograms(images, self.fit_public_head(total))
-        return self._add_noise(histogram.ravel(), round, noise_share)
+        return self._add_noise(histogram.ravel(), patients, round, noise_share)
 
-    def _add_noise(self, clipped: Floats, round: int, noise_share: float) -> Floats:
-        privacy = self.privacy
-        is_seeded = privacy.randomness == "seed"
-        generator = make_generator(self.seed, "release", self.name, round) if is_seeded else None
-        noise = privacy.plan_release()[0] * math.sqrt(noise_share)
-        return private.make_release(clipped, noise, generator)
+    def _add_noise(self, clipped: Floats, patients: Labels, round: int, share: float) -> Floats:
+        noise = self.privacy.plan_release()[0] * math.sqrt(share)
+        release = partial(private.make_release, clipped, noise)
+        if self.privacy.randomness == "seed":
+            return release(make_generator(self.seed, "release", self.name, round))
+        plan = tuple(np.unique(patients).tolist()), len(clipped), noise
+        return self.statistics.limits.ledger.draw_release(plan, partial(release, None))
 
     def list_noise_variances(self, noise_shares: Iterable[float]) -> list[float]:
         """Compute the privacy noise variances that an aggregated sum may legitimately have.

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError
 from p2pftl.data.cohort import Cohort
 from p2pftl.data.patients import hash_pixels
 from p2pftl.learning.privacy.patient_groups import (
@@ -19,6 +22,9 @@ from p2pftl.learning.privacy.patient_groups import (
 
 RowMask = npt.NDArray[np.bool_]
 """Selects images of a cohort, [images]."""
+NoisyValues = npt.NDArray[np.float64]
+ReleasePlan = tuple[tuple[int, ...], int, float]
+"""The patients of a release, its number of values, and the deviation of its noise."""
 
 
 def make_candidate_image(
@@ -58,6 +64,10 @@ class ReleaseLedger(ABC):
     def is_cohort_current(self) -> bool:
         """Return whether the twin has loaded the cohort that its operator wants to release."""
         return True
+
+    def draw_release(self, plan: ReleasePlan, draw: Callable[[], NoisyValues]) -> NoisyValues:
+        """Return the twin's next release, which `draw` computes with new secret noise."""
+        return draw()
 
     @abstractmethod
     def mask_unreleased_images(self, cohort: Cohort) -> RowMask:
@@ -99,12 +109,14 @@ class ReleaseLedger(ABC):
 class LedgerContent:
     """The saved state of a `SimulatedLedger`.
 
-    `released` holds patient numbers from `Cohort.patients`.
+    `released` holds patient numbers from `Cohort.patients`, and `draws` counts the releases with
+    secret noise.
     """
 
     released: tuple[int, ...] = ()
     state: bytes = b""
     groups: tuple[PatientGroup, ...] = ()
+    draws: int = 0
 
 
 LEDGER_TYPES = (LedgerContent, ReleasedPatient)
@@ -112,10 +124,42 @@ LEDGER_TYPES = (LedgerContent, ReleasedPatient)
 
 
 class SimulatedLedger(ReleaseLedger):
-    """An in-memory ledger, which the simulator saves before it sends the twin's messages."""
+    """An in-memory ledger, which the simulator saves before it sends the twin's messages.
+
+    A resumed run sets `content` back to a checkpoint, and repeats the rounds after it. New noise
+    would then spend the same patients' budgets again, so the twin repeats its earlier releases.
+
+    Attributes:
+        releases: all releases with secret noise, in order. They are never set back.
+    """
 
     def __init__(self) -> None:
         self.content = LedgerContent()
+        self.releases: tuple[tuple[ReleasePlan, NoisyValues], ...] = ()
+
+    def draw_release(self, plan: ReleasePlan, draw: Callable[[], NoisyValues]) -> NoisyValues:
+        """Return the next release, which is drawn only if the run has not been this far before.
+
+        Raises:
+            CheckpointError: E168 if the run has made another release at this point, E511 if
+                earlier releases are missing
+        """
+        if self.content.draws > len(self.releases):
+            problem = "the record of the statistics that the run has released is missing"
+            fix = "restore the run's folder privacy/, or start a new run"
+            raise CheckpointError(codes.DAMAGED_PRIVACY_BUDGET, problem, where="privacy", fix=fix)
+        if self.content.draws == len(self.releases):
+            self.releases = (*self.releases, (plan, draw()))
+        earlier_plan, values = self.releases[self.content.draws]
+        if earlier_plan != plan:
+            problem = (
+                "the resumed run would release other statistics than before, which could spend a"
+                " patient's privacy budget twice"
+            )
+            fix = "resume with the run's first settings, or start a new run"
+            raise CheckpointError(codes.PRIVACY_BUDGET_CHANGED, problem, where="privacy", fix=fix)
+        self.content = replace(self.content, draws=self.content.draws + 1)
+        return values.copy()
 
     def mask_unreleased_images(self, cohort: Cohort) -> RowMask:
         return ~self.mask_released_images(cohort)

@@ -43,8 +43,9 @@ class Privacy(Component):
             or images, depending on `unit`)
         clip: maximum L2 norm of one patient's or image's gradient in DP-SGD
         unit: the protected unit: a "patient" with all their images, or a single "image" (or volume)
-        randomness: source of the noise and batch sampling. "seed" makes a simulation reproducible.
-            "system" uses the operating system's generator, and is needed for real patients
+        randomness: source of the noise and batch sampling. "system" keeps them secret. "seed"
+            makes a simulation reproducible, but protects nobody, so no model is offered for
+            publication. "auto" is "seed" for synthetic data, and "system" for all other data
         public: for gossip_lda, a folder of 500 to 2,000 public, unlabelled images or CT slices
             similar to the patients' images, or the projection that `p2pftl federate` computed from
             them. null uses synthetic CT
@@ -57,7 +58,7 @@ class Privacy(Component):
     delta: Annotated[float, Gt(0), Lt(1)] = 1e-5
     clip: Annotated[float, Gt(0), Le(1e6)] = 1.0
     unit: PrivacyUnit = "patient"
-    randomness: Literal["seed", "system"] = "seed"
+    randomness: Literal["auto", "seed", "system"] = "auto"
     public: str | None = None
     evaluate: bool = False
 
@@ -90,9 +91,13 @@ class Privacy(Component):
             leak = "the source task may train on the same patients"
             fix = "give the source task other patients, and remove `overlap`"
             yield make_privacy_leak_conflict("source.overlap", leak, fix)
+        yield from self.find_split_conflicts(scenario)
+
+    def find_split_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        """Yield the ways to divide the data that only a simulation with seeded noise may use."""
         if scenario.data.labelled_patients and self.randomness == "system":
             leak = "one more patient changes which of the other patients are drawn"
-            fix = "list only the labelled patients in the table, or simulate with randomness: seed"
+            fix = "list only the labelled patients in the table, or set privacy.randomness: seed"
             yield make_privacy_leak_conflict("data.labelled_patients", leak, fix)
 
     def plan_release(self) -> tuple[float, float]:

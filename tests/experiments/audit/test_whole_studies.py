@@ -80,7 +80,9 @@ def test_dp_study_level_statistics_pass_privacy_audit(
     data: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(release_attacks, "TRIALS", 1000)
-    code, text, found = audit_lda(train(tmp_path, data, privacy={"epsilon": 3}).path)
+    code, text, found = audit_lda(
+        train(tmp_path, data, privacy={"epsilon": 3, "randomness": "seed"}).path
+    )
     assert code == 0
     assert 0.6 < found["attacks"]["knows_all_others"]["auc"] < 0.75
     assert text.startswith("These attacks exposed no patients")

@@ -119,7 +119,7 @@ def test_predict_flags_out_of_distribution_image_with_single_warning(
     [
         {},
         slow(ALONE | {"method": "gossip_lda", "knowledge": {"min_patients": 20}}),
-        slow(ALONE | {"privacy": {"epsilon": 8}}),
+        slow(ALONE | {"privacy": {"epsilon": 8, "randomness": "seed"}}),
     ],
     ids=["few patients", "min_patients", "privacy"],
 )

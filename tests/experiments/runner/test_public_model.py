@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -11,11 +12,12 @@ import pytest
 
 import p2pftl
 from p2pftl.core import codes
-from p2pftl.core.errors import ScenarioError
+from p2pftl.core.errors import CheckpointError, ScenarioError
 from p2pftl.experiments.runner.model_card import SEEDED_NOISE, STAYS_AT_SITE
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.gossip_lda.private.estimator import PrivateEstimator
-from p2pftl.learning.networks.model_file import read_model_file
+from p2pftl.learning.networks.model_file import read_model_file, write_model_file
+from p2pftl.learning.privacy.ledger import SimulatedLedger
 from tests.support.cases import slow
 from tests.support.hospital import nodes
 
@@ -69,6 +71,67 @@ def test_published_dp_model_depends_on_patients_only_through_noisy_aggregate(
     assert differing >= {"digest", "threshold", "familiar", "answers", "run_digest"}
 
 
+def test_noise_of_real_data_is_secret_and_seeded_noise_gives_no_public_model(
+    tmp_path: Path,
+) -> None:
+    secret = run_private(tmp_path, 1, 30)
+    p2pftl.run(secret / "scenario.yaml", out=tmp_path / "again", report=False)
+    card, tensors = read_model_file(secret / PUBLIC_MODEL)
+    assert card["digest"] != read_model_file(tmp_path / "again" / PUBLIC_MODEL)[0]["digest"]
+
+    seeded = run_private(tmp_path / "seeded", 1, 30, privacy={"epsilon": 3, "randomness": "seed"})
+    assert not (seeded / PUBLIC_MODEL).exists()
+    # Release 0.7.0 wrote such a model.
+    privacy = {**card["privacy"], "randomness": "seed"}
+    write_model_file(secret / PUBLIC_MODEL, tensors, {**card, "privacy": privacy})
+    for run in (seeded, secret):
+        error = nodes.read_error(nodes.p2pftl(tmp_path, "export", run, "--public"))
+        assert error.startswith(codes.RUN_NOT_FOUND)
+        assert "randomness: system" in error
+
+
+@pytest.mark.slow
+def test_card_of_a_model_from_seeded_dp_sgd_forbids_publication(tmp_path: Path) -> None:
+    for name, keys in {"default": {}, "seeded": {"randomness": "seed"}}.items():
+        changes = {"method": "gossip", "transfer": "head", "privacy": {"epsilon": 3, **keys}}
+        run = run_private(tmp_path / name, 1, 30, **changes)
+        card = read_model_file(run / "models/ct-01.safetensors")[0]
+        assert card["privacy"]["randomness"] == keys.get("randomness", "system")
+        assert (SEEDED_NOISE in card["caveats"]) == bool(keys)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("secure_aggregation", [{}, None])
+def test_resumed_run_repeats_its_releases_instead_of_drawing_new_noise(
+    secure_aggregation: object, tmp_path: Path
+) -> None:
+    privacy = {"epsilon": 3, "evaluate": secure_aggregation is not None}
+    run = run_private(tmp_path, 1, 60, secure_aggregation=secure_aggregation, privacy=privacy)
+    before = read_model_file(run / PUBLIC_MODEL)[0]
+    # As if the run had been killed before its first checkpoint.
+    shutil.rmtree(run / "state", ignore_errors=True)
+    (run / "summary.json").unlink()
+    (run / PUBLIC_MODEL).unlink()
+    resumed = p2pftl.run(run, report=False)
+    after = read_model_file(run / PUBLIC_MODEL)[0]
+    assert (after["digest"], after["evaluation"]) == (before["digest"], before["evaluation"])
+    assert resumed.summary["privacy"]["epsilon"] == 3
+
+    (run / "privacy/ct-01.releases").write_bytes(b"damaged")
+    (run / "summary.json").unlink()
+    with pytest.raises(CheckpointError, match=codes.DAMAGED_PRIVACY_BUDGET):
+        p2pftl.run(run, report=False)
+
+
+def test_resumed_twin_refuses_to_release_other_patients_than_before() -> None:
+    ledger = SimulatedLedger()
+    checkpoint = ledger.content
+    ledger.draw_release(((1, 2), 3, 1.0), lambda: np.ones(3))
+    ledger.content = checkpoint
+    with pytest.raises(CheckpointError, match=codes.PRIVACY_BUDGET_CHANGED):
+        ledger.draw_release(((1, 2, 3), 3, 1.0), lambda: np.zeros(3))
+
+
 @pytest.mark.slow
 def test_export_warns_of_a_reversed_public_model_but_keeps_that_out_of_the_card(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -99,7 +162,7 @@ def test_exported_dp_model_states_privacy_guarantee_and_predicts_new_images(tmp_
     assert (card["privacy"]["epsilon"], card["privacy"]["delta"]) == (3, 1e-5)
     assert [*card["privacy"]["members"]] == ["ct-01", "ct-02", "ct-03"]
     assert card["privacy"]["public_images"].endswith("images from the folder public")
-    assert SEEDED_NOISE in card["caveats"]
+    assert card["privacy"]["randomness"] == "system"
     assert STAYS_AT_SITE not in card["caveats"]
     nodes.write_pictures(tmp_path / "new", 5, learnable=True, count=20)
     nodes.p2pftl(tmp_path, "predict", "paper/consortium.safetensors", "new")

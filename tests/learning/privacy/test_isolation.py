@@ -196,7 +196,7 @@ def test_run_releases_statistics_that_one_patient_changes_by_one(
         "rounds": 1,
         "feature_cache": {"disk": False},
         "method": "gossip_lda",
-        "privacy": {"epsilon": 3},
+        "privacy": {"epsilon": 3, "randomness": "seed"},
         "topology": {"use": "complete", "twins": 2},
         "data": {"use": "images", "manifest": "table.csv", "size": SIZE, "validation": 0.01},
         "model": {"use": "networks:BatchMaximum", "mean": [0.0], "std": [1.0]},

@@ -36,7 +36,7 @@ BASE = {
     "training": SGD,
 }
 OWN = {"model": {"use": "network.py:build"}}
-PRIVATE = {"privacy": {"epsilon": 8}}
+PRIVATE = {"privacy": {"epsilon": 8, "randomness": "seed"}}
 MULTILABEL = {"task": "multilabel", "data": SLICES | {"contoured": 0.6}}
 SEGMENTATION = {"task": {"use": "segmentation", "patch": [32, 32]}, "data": VOLUMES}
 CASES: dict[str, dict[str, Any]] = {

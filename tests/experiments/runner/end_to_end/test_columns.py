@@ -132,8 +132,8 @@ def test_covariate_model_supports_export_and_saliency_report(run, tmp_path):
 @pytest.mark.parametrize(
     "settings",
     [
-        {"privacy": {"epsilon": 8}},
-        {**TRAINED, "transfer": "head", "privacy": {"epsilon": 50}},
+        {"privacy": {"epsilon": 8, "randomness": "seed"}},
+        {**TRAINED, "transfer": "head", "privacy": {"epsilon": 50, "randomness": "seed"}},
         {**TRAINED, "transfer": "last_blocks", "training": {"flip": True, "lr": 0.01}},
         {**TRAINED, "transfer": "lora"},
         {**TRAINED, "method": "def_kt"},

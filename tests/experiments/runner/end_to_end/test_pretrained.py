@@ -46,7 +46,7 @@ WAYS: dict[str, dict[str, Any]] = {
     "last-blocks": {"transfer": "last_blocks"},
     "full": {"transfer": "full"},
     "lora-distilled": {"transfer": "lora", "knowledge": "mutual"},
-    "lora-private": {"transfer": "lora", "privacy": {"epsilon": 8}},
+    "lora-private": {"transfer": "lora", "privacy": {"epsilon": 8, "randomness": "seed"}},
     "resized": {"data": BASE["data"] | {"size": 48}},
     "multilabel": {"task": "multilabel", "data": SLICES, "model": WINDOWS},
     "regression": {"task": "regression", "data": SLICES | {"targets": ["affected_lung"]}},

@@ -127,7 +127,7 @@ SECURE = {"topology": {"use": "complete", "twins": 3}, "secure_aggregation": {"k
 ADAM = {"optimizer": "adam", "lr": 0.003, "epochs": 2}
 VARIANTS = {
     "secure_sum": SECURE,
-    "private": SECURE | {"privacy": {"epsilon": 50}},
+    "private": SECURE | {"privacy": {"epsilon": 50, "randomness": "seed"}},
     "groups_of_patients": {"knowledge": {"use": "lda", "min_patients": 6}},
     "trained_network": {"method": "fedavg", "rounds": 4, "training": ADAM},
     "server": {"method": "fedavg", "transfer": "head", "knowledge": "lda"},
@@ -278,7 +278,9 @@ def test_dp_sgd_with_study_labels_rejects_image_level_privacy_unit(
     data: dict[str, Any], tmp_path: Path
 ) -> None:
     settings: dict[str, Any] = {"method": "fedavg", "model": "compact", "transfer": "head"}
-    assert read_scores(train(tmp_path / "a", data, privacy={"epsilon": 8}, **settings))["images"]
+    assert read_scores(
+        train(tmp_path / "a", data, privacy={"epsilon": 8, "randomness": "seed"}, **settings)
+    )["images"]
     with pytest.raises(P2pftlError, match=f"{codes.PRIVACY_LEAK}.*privacy.unit"):
         train(tmp_path / "b", data, privacy={"epsilon": 8, "unit": "image"}, **settings)
 
