@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 FUNCTION_KEY = "training.function"
 _TENSOR = "torch.Tensor"  # the only key of a mapping that stands for a tensor in a checkpoint
+_RAW_TENSOR = "torch.Tensor as bytes"  # likewise, with its type and bytes, if NumPy lacks the type
+_COMPLEX = "builtins.complex"  # likewise for a complex number of Python
 
 
 class TrainingRound:
@@ -124,7 +126,14 @@ def _convert_to_arrays(state: object) -> Any:
     import torch
 
     if isinstance(state, torch.Tensor):
-        return {_TENSOR: state.detach().cpu().numpy().copy()}
+        tensor = state.detach().cpu().to_dense()
+        try:
+            return {_TENSOR: tensor.numpy(force=True).copy()}
+        except TypeError:  # such as bfloat16
+            raw = tensor.contiguous()[..., None].view(torch.uint8).numpy().copy()
+            return {_RAW_TENSOR: (str(tensor.dtype).removeprefix("torch."), raw)}
+    if type(state) is complex:
+        return {_COMPLEX: np.complex128(state)}
     if isinstance(state, Mapping):
         return {key: _convert_to_arrays(part) for key, part in state.items()}
     if isinstance(state, list | tuple):
@@ -145,6 +154,11 @@ def _convert_to_tensors(state: Any) -> Any:
     if isinstance(state, dict):
         if state.keys() == {_TENSOR}:
             return torch.tensor(state[_TENSOR])
+        if state.keys() == {_RAW_TENSOR}:
+            kind, raw = state[_RAW_TENSOR]
+            return torch.tensor(raw).view(getattr(torch, kind))[..., 0]
+        if state.keys() == {_COMPLEX}:
+            return complex(state[_COMPLEX])
         return {key: _convert_to_tensors(part) for key, part in state.items()}
     if isinstance(state, list | tuple):
         return type(state)(map(_convert_to_tensors, state))

@@ -15,6 +15,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.learning.config import ComputeSettings, CustomModelSpec, ModelSpec, PretrainedSpec
 from p2pftl.learning.networks.backbones import build_seeded_backbone
+from p2pftl.learning.networks.compilation import run_uncompiled
 from p2pftl.learning.networks.covariates import widen_head
 from p2pftl.learning.networks.custom_model import (
     build_custom_module,
@@ -157,6 +158,7 @@ class NetworkBuilder:
         builder = self if lacks_weights else replace(self, spec=replace(self.spec, weights=None))
         return builder.wrap_as_flat_module(module)
 
+    @run_uncompiled()
     def build_custom(
         self, outputs: int, choose: Callable[[nn.Module, Tensor], SelectOutputs], advice: str
     ) -> FlatModule:
@@ -198,6 +200,7 @@ class NetworkBuilder:
                 )
         return network
 
+    @run_uncompiled()
     def wrap_as_flat_module(
         self,
         module: nn.Module,

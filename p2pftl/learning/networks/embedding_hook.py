@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 import torch
 from torch import Tensor, nn
 
+from p2pftl.learning.networks.compilation import run_uncompiled
 from p2pftl.learning.networks.flat_module import FlatModule
 
 
@@ -23,11 +26,13 @@ class EmbeddingHook:
             for layer in model.leaf_modules(model.layout.depth - 1)
             if any(True for _ in layer.parameters(recurse=False))
         ]
-        self._handle = with_weights[-1].register_forward_pre_hook(self._record)
+        self._exit = ExitStack()
+        self._exit.enter_context(with_weights[-1].register_forward_pre_hook(self._record))
+        self._exit.enter_context(run_uncompiled())
         self.embeddings = torch.empty(0)
 
     def close(self) -> None:
-        self._handle.remove()
+        self._exit.close()
 
     def _record(self, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
         (values,) = inputs

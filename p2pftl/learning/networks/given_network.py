@@ -10,10 +10,10 @@ import torch
 from torch import nn
 
 from p2pftl.core import codes
-from p2pftl.core.errors import ScenarioError
+from p2pftl.core.errors import P2pftlError, ScenarioError
 from p2pftl.core.plugins.fingerprints import compute_fingerprint
 from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH
-from p2pftl.learning.networks.copying import copy_module
+from p2pftl.learning.networks.copying import copy_and_check
 from p2pftl.learning.networks.custom_model import CLASSES_ARGUMENTS, read_signature
 
 
@@ -33,6 +33,8 @@ def make_network_builder(model: Any, argument: str) -> tuple[Callable[[int], nn.
         torch.default_generator.manual_seed(0)
         try:
             network = _build_network(model, 2)
+        except P2pftlError:
+            raise
         except Exception as error:
             text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
             raise ScenarioError(
@@ -55,7 +57,7 @@ def _build_network(model: Any, num_classes: int | None = None) -> nn.Module:
     if not isinstance(network, nn.Module):
         kind = type(network).__name__
         raise TypeError(f"the model factory returns a {kind}, not a torch.nn.Module")
-    return copy_module(network).cpu()  # a factory may use a backbone that exists already
+    return copy_and_check(network).cpu()  # a factory may use a backbone that exists already
 
 
 def _find_classes_argument(factory: Any) -> str | None:

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+
+Remainders = Mapping[str, npt.NDArray[np.float64]]
+MAX_ROUNDING = 0.01  # of what was learnt; ordinary training loses about a millionth
 
 
 @dataclass(frozen=True)
@@ -29,20 +35,54 @@ class NumberTypes:
         """The names of the types, such as "bfloat16"."""
         return tuple(sorted({str(kind).removeprefix("torch.") for kind in self.types.values()}))
 
-    def restore(self, network: nn.Module) -> nn.Module:
+    def restore(self, network: nn.Module, remainders: Remainders | None = None) -> nn.Module:
         """Give a float32 copy of the network its own types, in place, and return it.
 
         A tensor that has not changed, such as a frozen one, gets back its exact values.
+
+        Args:
+            remainders: the result of `measure_remainders` after the twin's last training
         """
         if not self.types:
             return network
         for name, tensor in _list_tensors(network).items():
             exact = self.exact_values.get(name)
-            if exact is not None and torch.equal(exact.to(tensor), tensor):
+            if remainders and name in remainders:
+                tensor.data = tensor.data.double() + torch.tensor(remainders[name]).to(
+                    tensor.device
+                )
+            elif exact is not None and torch.equal(exact.to(tensor), tensor):
                 tensor.data = exact.to(tensor.device, copy=True)
             elif name in self.types:
                 tensor.data = tensor.data.to(self.types[name])
         return network
+
+    def measure_remainders(self, network: nn.Module, trained: Iterable[str]) -> Remainders:
+        """Return what rounding to float32 takes from each trained float64 tensor.
+
+        The next training gets it back, so updates that are too small for float32 still add up.
+        """
+        tensors = _list_tensors(network)
+        values = {name: tensors[name].detach() for name in trained if name in self.exact_values}
+        return {name: (one - one.float()).numpy(force=True) for name, one in values.items()}
+
+    def check_rounding(self, network: nn.Module, remainders: Remainders) -> None:
+        """Raise E128 if a model in float32 cannot show what a twin has learnt in the whole run."""
+        tensors = _list_tensors(network)
+        learnt = lost = 0.0
+        for name, remainder in remainders.items():
+            if change := float(tensors[name].detach().cpu().dist(self.exact_values[name].cpu())):
+                learnt = math.hypot(learnt, change)
+                lost = math.hypot(lost, np.linalg.norm(remainder))
+        if lost > MAX_ROUNDING * learnt:
+            raise ScenarioError(
+                codes.CONFLICTING_SETTINGS,
+                "training has changed the float64 weights so little that a saved model, which is"
+                f" float32, would miss that change by {lost / learnt:.0%}",
+                where="model",
+                fix="raise the learning rate, or keep large constant parts of the weights in frozen"
+                " parameters, and train only the differences",
+            )
 
 
 def convert_to_float32(network: nn.Module) -> NumberTypes:

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import torch
 from torch import Tensor, nn
 
+from p2pftl.learning.networks.compilation import run_uncompiled
 from p2pftl.learning.networks.deep_supervision import get_main_output
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.structure import GroupedNetwork, iterate_tensors, sum_outputs
@@ -100,6 +101,7 @@ def returns_probabilities(network: FlatModule, example: Tensor) -> bool:
 
 
 @torch.no_grad()
+@run_uncompiled()
 def has_embeddings(network: FlatModule, example: Tensor) -> bool:
     """Return whether the head is a single linear layer that produces the network's output."""
     if isinstance(network.module, GroupedNetwork):
