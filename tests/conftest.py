@@ -54,6 +54,12 @@ settings.register_profile(
 settings.load_profile("p2pftl")
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Hide any GPU from all tests but its own, so that they give the same result everywhere."""
+    if config.option.markexpr != "gpu":
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+
+
 def pytest_xdist_auto_num_workers() -> int:
     """Return the number of workers for `-n auto`: one per core, as far as the memory allows."""
     fitting = (measure_usable_memory() - RAY_BYTES) // WORKER_BYTES
@@ -93,7 +99,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     because they take longest.
     """
     for item in items:
-        if item.get_closest_marker("slow") or item.get_closest_marker("live"):
+        if any(map(item.get_closest_marker, ("slow", "live", "gpu"))):
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT))
     excluded = re.findall(r"not (\w+)", config.option.markexpr)
     selected = (item for item in items if not any(map(item.get_closest_marker, excluded)))

@@ -12,11 +12,13 @@ from pathlib import Path
 from p2pftl.cli.main import app
 from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.experiments.comparison.process_pool import STATUSES
+from p2pftl.learning.math_settings import MathSettings
 
 
 def main() -> None:
     """Run commands until the standard input ends."""
     tune_own_process()
+    MathSettings.adopt_exported()
     replies = os.dup(sys.stdout.fileno())
     for line in sys.stdin:
         log_file, *arguments = json.loads(line)

@@ -345,15 +345,20 @@ class Cohort:
 
         C is 3 in colour, else 1. HU are scaled by the window, other values by 1 / 255.
         """
-        chosen = self.pixels[rows].astype(np.float32)
+        images: npt.NDArray[np.float32] = self.scale_pixels(self.pixels[rows].astype(np.float32))
+        return images
+
+    def scale_pixels(self, values: Any) -> Any:
+        """Turn a float32 array or tensor of stored pixels into `images`. It is overwritten."""
         if self.unit == "HU":
             centre, width = self.window
-            chosen += -(centre - width / 2)
-            chosen /= width
+            values += -(centre - width / 2)
+            values /= width
+            values = values.clip(0.0, 1.0)
         else:
-            chosen /= 255.0
-        np.clip(chosen, 0.0, 1.0, out=chosen)
-        return chosen if self.is_colour else chosen[:, None]
+            values /= 255.0
+            values = values if self.pixels.dtype == np.uint8 else values.clip(0.0, 1.0)
+        return values if self.is_colour else values[:, None]
 
 
 def attach_bags(cohort: Cohort, samples: Sequence[Sample], pooling: Pooling | None) -> Cohort:

@@ -32,7 +32,10 @@ def augment_images(
 
     The gap that a shift leaves is filled by repeating the edge pixels.
     """
-    return ShiftsAndFlips.draw(len(images), training_config, generator).shift_and_flip(images)
+    import torch
+
+    moves = ShiftsAndFlips.draw(len(images), training_config, generator)
+    return moves.shift_and_flip(torch.tensor(images)).numpy()
 
 
 def is_sharpening(scanner: bytes) -> bool:
@@ -89,12 +92,10 @@ class ShiftsAndFlips:
     Attributes:
         offsets: pixels to shift down and to the right, [n, 2]
         mirrored: whether each image is mirrored left to right, [n]
-        shift: largest offset, pixels
     """
 
     offsets: npt.NDArray[np.int64]
     mirrored: npt.NDArray[np.bool_]
-    shift: int
 
     @classmethod
     def draw(
@@ -102,25 +103,24 @@ class ShiftsAndFlips:
     ) -> ShiftsAndFlips:
         """Draw a random shift and flip for each of n images."""
         offsets = generator.integers(-training_config.shift, training_config.shift + 1, (n, 2))
-        return cls(
-            offsets,
-            generator.random(n) < (0.5 if training_config.flip else 0.0),
-            training_config.shift,
-        )
+        return cls(offsets, generator.random(n) < (0.5 if training_config.flip else 0.0))
 
     def select_rows(self, rows: npt.NDArray[np.int64] | slice) -> ShiftsAndFlips:
         """Return the shifts and flips of the images at `rows`."""
-        return ShiftsAndFlips(self.offsets[rows], self.mirrored[rows], self.shift)
+        return ShiftsAndFlips(self.offsets[rows], self.mirrored[rows])
 
-    def shift_and_flip(self, images: Images) -> Images:
+    def shift_and_flip(self, images: Tensor) -> Tensor:
         """Shift and flip the images [n, C, H, W]. All slices of a volume move together."""
-        border = [(0, 0)] * (images.ndim - 3) + [(self.shift, self.shift)] * 2
+        from p2pftl.learning.device_memory import upload  # imports torch
+
+        if not (self.offsets.any() or self.mirrored.any()):
+            return images
         height, width = images.shape[-2:]
-        result = np.empty_like(images)
-        for image, (down, right), mirrored, target in zip(
-            images, self.offsets + self.shift, self.mirrored, result, strict=True
-        ):
-            padded = np.pad(image, border, mode="edge")
-            moved = padded[..., down : down + height, right : right + width]
-            target[:] = moved[..., ::-1] if mirrored else moved
-        return result
+        # For each image, the row and the column that each pixel comes from.
+        rows = (np.arange(height) + self.offsets[:, :1]).clip(0, height - 1)
+        columns = (np.arange(width) + self.offsets[:, 1:]).clip(0, width - 1)
+        columns[self.mirrored] = columns[self.mirrored, ::-1]
+        planes = images.flatten(1, -3)
+        for axis, sources in ((2, rows[:, None, :, None]), (3, columns[:, None, None, :])):
+            planes = planes.gather(axis, upload(sources, images.device).expand_as(planes))
+        return planes.reshape(images.shape)

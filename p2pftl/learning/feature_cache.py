@@ -13,6 +13,7 @@ does. A private network therefore runs on one image at a time, and has a disk ca
 from __future__ import annotations
 
 import hashlib
+import math
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -23,12 +24,15 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pftl.core.params import Ranges, Vector, gather_ranges
+from p2pftl.core.params import Ranges
 from p2pftl.core.utils.progress import track_activity, track_items
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.augmentation import ShiftsAndFlips, rescan_at_random
 from p2pftl.learning.config import FeatureCache
+from p2pftl.learning.device_images import StoredBatch, join_parts
+from p2pftl.learning.device_memory import CPU, get_device_memory, upload
 from p2pftl.learning.feature_store import ENTRY_BYTES, CacheStats, DiskStore, MemoryStore
+from p2pftl.learning.interfaces import Batch, PendingBatch
 from p2pftl.learning.networks.covariates import attach_covariates, split_covariates
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.structure import GroupedNetwork
@@ -40,6 +44,7 @@ Rows = npt.NDArray[np.int64]
 
 TINY_IMAGE = 32  # pixels; the overhead of each call to a layer outweighs its arithmetic
 SMALL_IMAGE = 128  # pixels; larger images use a core well in small batches
+GPU_PIXELS = 64 * 224**2  # of a batch that keeps a large GPU busy, and fits into a small one
 FILE_ROWS = 128  # maximum number of images per cache file
 _MEGABYTE = 1_000_000
 
@@ -62,14 +67,18 @@ class AugmentedView:
     def __len__(self) -> int:
         return len(self.cohort)
 
-    def read_images(self, rows: Rows) -> Tensor:
-        """Return images [B, 1, ...], float32 in [0, 1]."""
-        images = self.cohort.images(rows)
-        if self.moves:
-            images = self.moves.select_rows(rows).shift_and_flip(images)
-        if self.scanners:
-            images = rescan_at_random(images, [self.scanners[row] for row in rows])
-        return torch.from_numpy(images)
+    def read_batch(self, rows: Rows, device: torch.device, targets: object = None) -> PendingBatch:
+        """Do the work of `read_images` that needs the CPU."""
+        moves = self.moves and self.moves.select_rows(rows)
+        if not self.scanners:
+            return StoredBatch.read(self.cohort, rows, device, moves, targets)
+        images = StoredBatch.read(self.cohort, rows, CPU, moves).finish(CPU).inputs.numpy()
+        images = rescan_at_random(images, [self.scanners[row] for row in rows])
+        return Batch(torch.from_numpy(images), targets)
+
+    def read_images(self, rows: Rows, device: torch.device = CPU) -> Tensor:
+        """Return images [B, 1, ...] on `device`, float32 in [0, 1]."""
+        return upload(self.read_batch(rows, device).finish(device).inputs, device)
 
 
 class CachedFeatures:
@@ -94,7 +103,7 @@ class CachedFeatures:
         self.memory = MemoryStore(budget, self.stats)
         self._folder = folder
         self._code = code
-        self._frozen: dict[int, tuple[Ranges, Vector, bytes]] = {}
+        self._frozen: dict[int, tuple[Ranges, Tensor, bytes]] = {}
         self._image_keys: dict[Hashable, list[bytes]] = {}
         self._probes: dict[Hashable, Tensor] = {}
         self._disks: dict[Hashable, DiskStore] = {}
@@ -154,7 +163,7 @@ class CachedFeatures:
                 probe = self.network.forward_until(noise, layers.depth).float().cpu()
             self._probes.setdefault((layers.depth, shape), probe[0])
             batch = (_choose_batch(self.network, noise), *shape)
-            settings = self.network.compute, self.network.is_private
+            settings = self.network.compute, self.network.is_private, self.network.math
             facts = f"{batch} {settings} {torch.__version__} {self._code}".encode()
             parts = (self.network.constants_digest, layers.values, probe.numpy().tobytes(), facts)
             name = hashlib.sha256(b"".join(parts)).hexdigest()[:32]
@@ -170,9 +179,11 @@ class CachedFeatures:
         layout = self.network.layout
         last = self._frozen.get(depth)
         ranges = last[0] if last else layout.ranges(layout.names_in_groups(0, depth - 1))
-        values = gather_ranges(self.network.get_parameter_vector_view(), ranges)
-        if last is None or not np.array_equal(last[1].view(np.int32), values.view(np.int32)):
-            last = self._frozen[depth] = ranges, values, hashlib.sha256(values.data).digest()
+        flat = self.network.collect_values().view(torch.int32)
+        values = torch.cat([flat[:0], *(flat[start:stop] for start, stop in ranges)])
+        if last is None or (ranges and not last[1].equal(values)):
+            digest = hashlib.sha256(values.numpy(force=True).data).digest()
+            last = self._frozen[depth] = ranges, values, digest
         return last[2]
 
 
@@ -195,8 +206,9 @@ class FrozenLayers:
         """Compute the features of inputs [B, ...] without caching them."""
         if not self.depth:
             return inputs
-        images, covariates = split_covariates(inputs, self.cache.network.covariates)
-        return attach_covariates(self._stack(self._run(images)), covariates)
+        network = self.cache.network
+        images, covariates = split_covariates(inputs, network.covariates)
+        return attach_covariates(network.apply_memory_format(self._run(images)), covariates)
 
     def get_or_compute_features(self, inputs: Tensor) -> Tensor:
         """Return the features of inputs [B, ...], computing only those that are not cached."""
@@ -229,14 +241,19 @@ class FrozenLayers:
 
     def read_features(self, view: AugmentedView, rows: Rows) -> Tensor:
         """Return the features of the images at `rows`, loading only uncached images."""
+        network = self.cache.network
         covariates = view.cohort.get_covariates(rows)
         if not (self.depth and self.cache.is_enabled):
-            return self.compute_features(attach_covariates(view.read_images(rows), covariates))
+            images = view.read_images(rows, network.device)
+            return self.compute_features(attach_covariates(images, covariates))
+        if (kept := self._keep_on_device(view)) is not None:
+            features = kept.index_select(0, upload(rows, network.device))
+            return attach_covariates(network.apply_memory_format(features), covariates)
         keys = self.cache.list_keys(view)
         shape = view.cohort.input_shape
         wanted = [keys[row] for row in rows]
         features = self._stack(
-            self._fetch(wanted, shape, lambda part: view.read_images(rows[part]))
+            self._fetch(wanted, shape, lambda part: view.read_images(rows[part], network.device))
         )
         return attach_covariates(features, covariates)
 
@@ -251,16 +268,43 @@ class FrozenLayers:
                 yield self.read_features(view, rows)
 
     def prefetch(self, view: AugmentedView) -> list[Tensor]:
-        """Cache and return the features of all images in `view`, or [] if they do not fit."""
+        """Cache the features of all images in `view`, if they fit.
+
+        Returns:
+            The features, or [] if they do not fit or a GPU keeps them.
+        """
         if not (self.depth and self.cache.is_enabled and len(view.cohort)):
             return []
+        return self._fetch_all(view) if self._keep_on_device(view) is None else []
+
+    def _keep_on_device(self, view: AugmentedView) -> Tensor | None:
+        """Return the features [N, ...] of a view on a GPU, or None if they do not stay there."""
+        device = self.cache.network.device
+        if device.type == "cpu":
+            return None
+
+        def join() -> Tensor | None:
+            if not (features := self._fetch_all(view)):
+                return None
+            return join_parts(view.cohort, lambda rows: self._stack([features[k] for k in rows]))
+
+        name = self.cache, self.depth, view.name
+        size = len(view) * self._measure_features(view)
+        return get_device_memory(device).keep(view.cohort, name, size, join, self.values)
+
+    def _measure_features(self, view: AugmentedView) -> int:
+        """Return the bytes of one image's features."""
         shape = view.cohort.input_shape
         self.cache.open_disk_cache(self, shape)
-        size = self.cache.compute_example_features(self.depth, shape).nbytes + ENTRY_BYTES
-        if size * len(view.cohort) > self.cache.memory.budget:
+        return self.cache.compute_example_features(self.depth, shape).nbytes
+
+    def _fetch_all(self, view: AugmentedView) -> list[Tensor]:
+        if (self._measure_features(view) + ENTRY_BYTES) * len(view) > self.cache.memory.budget:
             return []
+        device = self.cache.network.device
         keys = self.cache.list_keys(view)
-        return self._fetch(keys, shape, lambda rows: view.read_images(np.array(rows)))
+        shape = view.cohort.input_shape
+        return self._fetch(keys, shape, lambda rows: view.read_images(np.array(rows), device))
 
     def _fetch(
         self, keys: Sequence[bytes], shape: tuple[int, ...], read: Callable[[list[int]], Tensor]
@@ -290,8 +334,8 @@ class FrozenLayers:
         with track_activity("extracting features") as activity:
             activity.update(0, len(missing))
             for keys in (missing[start : start + count] for start in range(0, len(missing), count)):
-                features = self._run(read([rows[key] for key in keys]), activity.advance)
-                new = dict(zip(keys, features, strict=True))
+                features = self._run(read([rows[key] for key in keys]), activity.advance).cpu()
+                new = dict(zip(keys, features.unbind(), strict=True))
                 self.cache.stats.computed += len(new)
                 if disk:
                     disk.save(new)
@@ -299,27 +343,25 @@ class FrozenLayers:
         return found
 
     @torch.no_grad()
-    def _run(
-        self, inputs: Tensor, count_images: Callable[[int], None] = lambda _: None
-    ) -> list[Tensor]:
-        """Run the frozen layers in padded, fixed-size batches and return features on the CPU."""
+    def _run(self, inputs: Tensor, count_images: Callable[[int], None] = lambda _: None) -> Tensor:
+        """Run the frozen layers in padded, fixed-size batches, on the network's device."""
         network = self.cache.network
         features = list[Tensor]()
         size = _choose_batch(network, inputs)
         # Threads change the rounding of some layers, and any later caller may get these features.
         with use_threads(network.compute.threads):
             for part in torch.split(inputs, 1 if network.is_private else size):
-                padded = part if len(part) == size else part[torch.arange(size) % len(part)]
+                padded = part if len(part) == size else _repeat_rows(part, size)
                 # Random numbers must not depend on how many were drawn for earlier images.
                 with use_isolated_random_state(network.device, 0):
                     outputs = network.forward_until(padded, self.depth)
-                features += outputs[: len(part)].cpu().unbind()
+                features.append(outputs[: len(part)])
                 count_images(len(part))
-        return features
+        return torch.cat(features)
 
     def _stack(self, features: list[Tensor]) -> Tensor:
         network = self.cache.network
-        return network.apply_memory_format(torch.stack(features).to(network.device))
+        return network.apply_memory_format(upload(torch.stack(features), network.device))
 
 
 def _choose_batch(network: FlatModule, inputs: Tensor) -> int:
@@ -330,9 +372,15 @@ def _choose_batch(network: FlatModule, inputs: Tensor) -> int:
         return 1 if isinstance(network.module, GroupedNetwork) else 2
     side = getattr(network.module, "image_size", None)
     side = side if isinstance(side, int) else inputs.shape[-1]
+    if network.device.type != "cpu":
+        return min(FILE_ROWS, 2 ** int(math.log2(max(1, GPU_PIXELS / side**2))))
     if side <= TINY_IMAGE:
         return 32
-    return 16 if side <= SMALL_IMAGE or network.device.type != "cpu" else 4
+    return 16 if side <= SMALL_IMAGE else 4
+
+
+def _repeat_rows(inputs: Tensor, count: int) -> Tensor:
+    return inputs[torch.arange(count, device=inputs.device) % len(inputs)]
 
 
 def _hash_images(inputs: Tensor) -> list[bytes]:

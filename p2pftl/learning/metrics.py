@@ -66,14 +66,16 @@ def iterate_logits(
     frozen: int = 0,
     batches: Iterable[npt.NDArray[np.int64]] = (),
 ) -> Iterator[Tensor]:
-    """Yield the logits [B, classes] of the model `vector` for a cohort, batch by batch, on the CPU.
+    """Yield the logits [B, classes] of the model `vector` for a cohort, batch by batch.
+
+    They are on the network's device, so that a GPU need not finish one batch before the next.
 
     Args:
         features: the network to compute with, whose parameters are overwritten, and its cache
         frozen: number of frozen layer groups
         batches: see `iterate_outputs`
     """
-    features.network.load(vector)
+    features.network.load(vector, keep=True)
     features.network.freeze()
     yield from iterate_outputs(features.wrap_frozen_layers(frozen), cohort, batches)
 
@@ -84,7 +86,7 @@ def iterate_outputs(
     cohort: Cohort | AugmentedView,
     batches: Iterable[npt.NDArray[np.int64]] = (),
 ) -> Iterator[Tensor]:
-    """Yield a loaded, frozen network's outputs for a cohort, batch by batch, on the CPU.
+    """Yield a loaded, frozen network's outputs for a cohort, batch by batch, on its device.
 
     Args:
         batches: the rows of each batch; by default all, in order
@@ -94,7 +96,7 @@ def iterate_outputs(
     rows = np.arange(len(view))
     batches = batches or (rows[part] for part in view.cohort.split_for_inference())
     for features in layers.iterate_features(view, batches):
-        yield network.forward_from(features, layers.depth).cpu()
+        yield network.forward_recorded(features, layers.depth)
 
 
 def pool_outputs(outputs: Tensor, cohort: Cohort) -> Tensor:

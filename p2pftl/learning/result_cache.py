@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -113,10 +113,16 @@ class ResultCache:
 
 @dataclass(frozen=True)
 class Predictor:
-    """An inference function that tells its device. Its outputs are on the device of its inputs."""
+    """An inference function that tells its device. Its outputs are on the device of its inputs.
+
+    Attributes:
+        predict_cohort: returns the outputs for a whole cohort on the CPU, using the images or
+            features that the device has already; or None
+    """
 
     predict: Callable[[Tensor], Tensor]
     device: str
+    predict_cohort: Callable[[Any], Tensor] | None = field(default=None, kw_only=True)
 
     def __call__(self, inputs: Tensor) -> Tensor:
         return self.predict(inputs)

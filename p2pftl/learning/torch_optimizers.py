@@ -17,6 +17,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, suggest_name
 from p2pftl.core.params import Vector
 from p2pftl.learning.config import TrainingConfig
+from p2pftl.learning.device_memory import upload
 
 CLASSES: Mapping[str, type[torch.optim.Optimizer]] = {
     name.lower(): cls
@@ -102,7 +103,7 @@ class FunctionalOptimizer:
             name, _, key = path.rpartition("/")
             if name in parameters:
                 tensor = _restore_tensor(values, parameters[name])
-                self._states[name][key] = tensor.to(parameters[name].device)
+                self._states[name][key] = upload(tensor, parameters[name].device)
 
     @torch.no_grad()
     def step(self) -> None:
@@ -235,5 +236,5 @@ def _restore_tensor(values: Vector, parameter: Tensor) -> Tensor:
     tensor = torch.from_numpy(np.array(values))
     if tensor.dim() and tensor.shape == parameter.shape:
         # Fused steps need the memory order of the parameter, which may be channels-last.
-        return torch.empty_like(parameter).copy_(tensor)
+        return torch.empty_like(parameter).copy_(upload(tensor, parameter.device))
     return tensor

@@ -32,14 +32,17 @@ from p2pftl.data.datasets.cohort import DatasetCohort
 from p2pftl.data.datasets.generators import GLOBAL_GENERATORS, use_seed
 from p2pftl.learning.batching import iterate_batches, split_as_loader
 from p2pftl.learning.config import TrainingConfig
+from p2pftl.learning.device_memory import download_vector
 from p2pftl.learning.interfaces import OptimizerState, TrainingDiverged
 from p2pftl.learning.networks.copying import copy_module
 from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.networks.number_types import Remainders
 from p2pftl.learning.training_loop import TrainingKey, TrainingResult, use_isolated_random_state
 from p2pftl.learning.training_round import FUNCTION_KEY, TrainingRound
 from p2pftl.learning.transfer import TrainingPlan
 
 MAX_NAME_LENGTH = 64
+REMAINDERS = "float64 remainders"  # key of a twin's state; see `NumberTypes.measure_remainders`
 
 
 def train_with_function(
@@ -76,19 +79,22 @@ def train_with_function(
     ) as activity:
         sampler = _Batches(len(cohort), batches, settings, activity)
         loader = _RoundLoader(dataset, batch_sampler=sampler, collate_fn=collate_fn)
-        network = _copy_network(model, start, trained)
+        network = _copy_network(model, start, trained, (state or {}).get(REMAINDERS))
         round = TrainingRound(key, training_config.lr, network, state or {})
         numbers = _read_numbers(training_config.function.import_function()(network, loader, round))
         state = round.finish()
         _check_constants(model, network)
-        tensors = dict(network.named_parameters()) | dict(network.named_buffers())
-        changed = {name: tensors[name].detach().float().cpu().numpy() for name in trained}
-        vector = model.layout.flatten(model.layout.unflatten(start) | changed)
+        values = _collect_values(model, network, trained)
+    if remainders := model.number_types.measure_remainders(network, trained):
+        state = {**state, REMAINDERS: remainders}
+        if number + 1 == training_config.rounds:
+            model.number_types.check_rounding(network, remainders)
     loss = numbers.pop("loss", None)
-    if not (math.isfinite(loss or 0.0) and np.isfinite(vector).all()):
+    if not all(map(math.isfinite, [loss or 0.0, *torch.stack(values.aminmax()).tolist()])):
         problem = f"{twin}, round {number}: training diverged (loss or weights are not finite)"
         raise TrainingDiverged(codes.TRAINING_DIVERGED, problem, fix="lower the learning rate")
     samples = sum(rows.stop - rows.start for rows in batches)
+    vector = download_vector(values)
     return TrainingResult(vector, loss, samples, len(batches), trained, state, numbers)
 
 
@@ -144,19 +150,31 @@ def _isolate(model: FlatModule, cohort: Cohort, seed: int, where: str) -> Iterat
         yield activity
 
 
-def _copy_network(model: FlatModule, vector: Vector, trained: Sequence[str]) -> nn.Module:
+def _copy_network(
+    model: FlatModule, vector: Vector, trained: Sequence[str], remainders: Remainders | None = None
+) -> nn.Module:
     """Return a copy of the module in which only the tensors `trained` can change."""
-    model.load(vector)
+    model.load(vector, keep=not trained)
     model.set_trainable(trained)
     network = copy_module(model.module)
     model.freeze()
-    model.number_types.restore(network)
+    model.number_types.restore(network, remainders)
     # After `network.train()`, a frozen BatchNorm would use the statistics of each batch.
     for path, layer in network.named_modules():
         has_statistics = getattr(layer, "running_mean", None) is not None
         if trained and has_statistics and f"{path}.running_mean" not in trained:
             layer.register_forward_pre_hook(_use_running_statistics)
     return network
+
+
+@torch.no_grad()
+def _collect_values(model: FlatModule, network: nn.Module, trained: Sequence[str]) -> Tensor:
+    """Return the loaded model as a flat tensor, with the tensors `trained` of its copy."""
+    tensors = dict(network.named_parameters()) | dict(network.named_buffers())
+    views = model.split_into_tensors(model.flat)
+    for name in trained:
+        views[name].copy_(tensors[name].reshape(views[name].shape))
+    return model.flat
 
 
 def _use_running_statistics(layer: nn.Module, inputs: object) -> None:
@@ -244,25 +262,33 @@ class _RoundLoader(DataLoader[Any]):
 
 @dataclass(frozen=True)
 class _ReadImages(Dataset[tuple[Tensor, Tensor]]):
-    """Images from p2pftl's own readers, as items of a network input and its label or targets."""
+    """Images from p2pftl's own readers, as items of a network input and its label or targets.
+
+    Attributes:
+        preprocess: a copy of the network's input layers on the CPU, so that no item waits for a GPU
+    """
 
     cohort: Cohort
-    model: FlatModule
+    preprocess: nn.Module
+
+    @classmethod
+    def for_model(cls, cohort: Cohort, model: FlatModule) -> _ReadImages:
+        return cls(cohort, copy_module(model.preprocess or nn.Identity()).cpu())
 
     def __len__(self) -> int:
         return len(self.cohort)
 
     def __getitem__(self, row: int) -> tuple[Tensor, Tensor]:
-        inputs = self.model.prepare_input(torch.from_numpy(self.cohort.images([row])))
+        inputs = self.preprocess(torch.from_numpy(self.cohort.images([row])))
         targets = self.cohort.targets if self.cohort.target_names else self.cohort.labels
         target = torch.as_tensor(targets[row])
-        return inputs[0].cpu(), target.float() if target.is_floating_point() else target
+        return inputs[0], target.float() if target.is_floating_point() else target
 
 
 def _get_training_dataset(model: FlatModule, cohort: Cohort) -> tuple[Dataset[Any], Any]:
     """Return the items of a cohort as a dataset, and the function that collates them."""
     if not isinstance(cohort, DatasetCohort):
-        return _ReadImages(cohort, model), default_collate
+        return _ReadImages.for_model(cohort, model), default_collate
     parts = [dataset for _, dataset in cohort.split_by_source()]
     return parts[0] if len(parts) == 1 else cohort.dataset, cohort.collate_fn
 
@@ -274,7 +300,8 @@ def list_evaluation_sets(model: FlatModule, cohort: Cohort, batch: int) -> Itera
         batch: the batch size for items that were not given in a `DataLoader`
     """
     if not isinstance(cohort, DatasetCohort):
-        yield EvaluationSet(_ReadImages(cohort, model), default_collate, LoaderSettings(batch))
+        images = _ReadImages.for_model(cohort, model)
+        yield EvaluationSet(images, default_collate, LoaderSettings(batch))
         return
     for source, dataset in cohort.split_by_source():
         settings = source.loader or LoaderSettings(batch)

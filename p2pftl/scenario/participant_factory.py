@@ -34,6 +34,7 @@ from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.distillation.extension import extend_transfer
 from p2pftl.learning.distillation.interfaces import PUBLIC_SPLIT
 from p2pftl.learning.lda.projection import Projection
+from p2pftl.learning.math_settings import MathSettings
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.learning.privacy.settings import RELEASED_TEST
 from p2pftl.learning.result_cache import ResultCache
@@ -95,6 +96,7 @@ class ParticipantFactory:
         identities: the identity under which the ledger records each sample; empty in a simulation
         reuses: what the factory takes over from that of the previous pass in the same process
         results: the test results that twins with identical models share, or None
+        users_math: the settings of the user's program, for its own functions in other processes
     """
 
     files: frozenset[PolicyFile]
@@ -120,12 +122,14 @@ class ParticipantFactory:
     identities: Mapping[Sample, SampleIdentity] = field(default_factory=dict, repr=False)
     reuses: Reuse = "nothing"
     results: ResultCache | None = field(default=None, compare=False, repr=False)
+    users_math: MathSettings = field(default_factory=MathSettings.read, compare=False, repr=False)
     _images: dict[tuple[Sample, ...], Cohort] = field(
         default_factory=dict, init=False, compare=False, repr=False
     )
     _cache: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     def __call__(self, name: str) -> Peer:
+        self.users_math.adopt()
         return self._build_cloud() if name == CLOUD else self._build_twin(name)
 
     @property

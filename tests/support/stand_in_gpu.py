@@ -4,15 +4,15 @@ A `torch.overrides.TorchFunctionMode` marks the storage of every tensor that is 
 computed from such a tensor, so views, parameters and `.data` follow as they do on a GPU. The meta
 device has no values, and fake tensors and PrivateUse1 backends in Python are private APIs.
 
-It shows nothing of CUDA's kernels: their rounding, memory, speed, and autocast. It acts in one
-thread, and checks no devices within a backward pass.
+It shows nothing of CUDA's kernels: their rounding, memory, speed, autocast and graphs. It acts in
+one thread, and checks no devices within a backward pass.
 """
 
 from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from p2pftl.learning.device_memory import get_device_memory
 from p2pftl.learning.networks.device import find_gpu_problem
 
 NAME, MEMORY = "Stand-in GPU", 8 * 2**30
@@ -32,7 +33,7 @@ NO_DRIVER = "Found no NVIDIA driver on your system. Please check that you have a
 _RANDOM = ("dropout", "rand", "bernoulli", "normal", "uniform", "multinomial", "attention")
 # They take their other tensors from any device, or read only their shapes.
 _ACROSS_DEVICES = {"copy_", "view_as", "expand_as", "reshape_as", "is_same_size"}
-_READS = {"item", "tolist", "cpu", "nonzero", "__float__", "__int__", "__bool__", "__index__"}
+_READS = {"item", "tolist", "equal", "nonzero", "__float__", "__int__", "__bool__", "__index__"}
 _MOVES = {"to", "cpu", "cuda", "type_as", "as_tensor", "asarray", "tensor", "new_tensor"}
 # The layers that `torch.use_deterministic_algorithms` lists as having no deterministic gradient.
 _NONDETERMINISTIC = (
@@ -58,6 +59,11 @@ def _mark(value: Any) -> Any:
     return value
 
 
+def _pin(tensor: Tensor) -> Tensor:
+    tensor.untyped_storage().is_locked = True
+    return tensor
+
+
 def _find_tensors(value: Any) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
         if not torch.nn.parameter.is_lazy(value):
@@ -81,7 +87,9 @@ class StandInGpu(TorchFunctionMode):
         generator: its random state, which is not that of the CPU
         backward_passes: how many began at a loss on this device
         convolutions: how many were computed on this device
-        reads: how often the host has waited for a value on this device
+        waits: how often the host has waited for this device: to read from it, or to copy to it
+            from memory that is not pinned
+        uploads, downloads: the bytes of each copy to this device, and from it
     """
 
     def __init__(self, fault: str = "") -> None:
@@ -90,7 +98,9 @@ class StandInGpu(TorchFunctionMode):
         self.generator = torch.Generator()
         self.backward_passes = 0
         self.convolutions = 0
-        self.reads = 0
+        self.waits = 0
+        self.uploads: list[int] = []
+        self.downloads: list[int] = []
 
     def __torch_function__(
         self,
@@ -103,9 +113,19 @@ class StandInGpu(TorchFunctionMode):
         if name in ("__get__", "__set__"):
             return _access_attribute(func, args)
         if name in _READS:
-            self.reads += is_on_gpu(args[0])
+            self.waits += is_on_gpu(args[0])
+        if name == "pin_memory":
+            return _pin(args[0].clone())
+        if options.pop("pin_memory", False):
+            return _pin(func(*args, **options))
+        if name == "numpy" and options.get("force"):
+            return self.__torch_function__(Tensor.cpu, (), [args[0].detach()]).numpy()
         if name in _MOVES:
-            return _move(func, args, options)
+            result = _move(func, args, options)
+            self._count_copy(args[0] if args else None, result, options)
+            return result
+        if name == "copy_":
+            self._count_copy(args[1], args[0], options)
         tensors = list(_find_tensors((args, options)))
         device = options.get("device")
         on_gpu = any(map(is_on_gpu, tensors)) if device is None else _is_cuda(device)
@@ -134,6 +154,16 @@ class StandInGpu(TorchFunctionMode):
         given = {id(tensor) for tensor in tensors}
         _mark([tensor for tensor in _find_tensors(result) if id(tensor) not in given])
         return result
+
+    def _count_copy(self, source: object, target: Tensor, options: Mapping[str, Any]) -> None:
+        was_on_gpu = isinstance(source, Tensor) and is_on_gpu(source)
+        if was_on_gpu and not is_on_gpu(target):
+            self.downloads.append(target.nbytes)
+            self.waits += 1
+        elif is_on_gpu(target) and not was_on_gpu:
+            self.uploads.append(target.nbytes)
+            storage = source.untyped_storage() if isinstance(source, Tensor) else None
+            self.waits += not (options.get("non_blocking") and hasattr(storage, "is_locked"))
 
     @contextmanager
     def _use_own_generator(self, draws: bool) -> Iterator[None]:
@@ -218,31 +248,6 @@ def _report_nondeterminism(name: str) -> None:
         raise RuntimeError(message)
 
 
-class GpuCounter(TorchFunctionMode):
-    """Counts the same operations as `StandInGpu`, on a real GPU."""
-
-    backward_passes = 0
-    convolutions = 0
-
-    def __torch_function__(
-        self,
-        func: Callable[..., Any],
-        types: object,
-        args: Sequence[Any] = (),
-        kwargs: Mapping[str, Any] | None = None,
-    ) -> Any:
-        name = getattr(func, "__name__", "")
-        if any(tensor.is_cuda for tensor in _find_tensors(args)):
-            self.convolutions += name.startswith("conv")
-            self.backward_passes += name in ("backward", "grad")
-        return func(*args, **(kwargs or {}))
-
-
-def use_gpu() -> AbstractContextManager[StandInGpu | GpuCounter]:
-    """Use the real GPU if there is one, and the stand-in otherwise."""
-    return GpuCounter() if torch.cuda.is_available() else use_stand_in_gpu()
-
-
 @contextmanager
 def use_stand_in_gpu(fault: str = "") -> Iterator[StandInGpu]:
     """Let torch find one GPU, the stand-in. See `StandInGpu` for `fault`."""
@@ -263,6 +268,7 @@ def use_stand_in_gpu(fault: str = "") -> Iterator[StandInGpu]:
         # torch.optim would ask the driver whether a graph is being captured.
         patch.setattr(torch.accelerator, "current_accelerator", lambda *_, **__: None)
         find_gpu_problem.cache_clear()
+        get_device_memory.cache_clear()
         try:
             yield gpu
         finally:

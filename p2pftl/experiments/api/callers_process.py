@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 
 from p2pftl.core.utils.random_states import preserve_random_states
+from p2pftl.learning.torch_setup import preserve_torch_settings
 from p2pftl.simulation.reaper import end_new_cleanup_process
 
 _lock = threading.Lock()
@@ -20,7 +21,7 @@ _calls = 0  # that are under way, in any thread
 
 @contextmanager
 def preserve_process() -> Iterator[None]:
-    """Restore the environment, the random states and what Ray changes, after the `with` block.
+    """Restore the environment, the random states, and what torch and Ray are set to, afterwards.
 
     They belong to the whole process, so of overlapping calls only the last one restores them.
     """
@@ -29,6 +30,7 @@ def preserve_process() -> Iterator[None]:
         if not _calls:
             _restore.enter_context(_preserve_environment())
             _restore.enter_context(_undo_changes_of_ray())
+            _restore.enter_context(preserve_torch_settings())
             _restore.enter_context(preserve_random_states())
             _restore.enter_context(_preserve_gpu_random_states())
             _restore.enter_context(end_new_cleanup_process())

@@ -19,7 +19,6 @@ from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.core.utils.optional import require_packages
 from p2pftl.experiments.api.callers_process import preserve_process
 from p2pftl.experiments.api.models import PathOrText
-from p2pftl.experiments.api.running import restore_torch_settings
 from p2pftl.experiments.api.scenarios import resolve_scenario_arguments
 from p2pftl.reporting.report.terminal.progress_bar import show_progress
 
@@ -93,7 +92,6 @@ def compare(
     with (
         nullcontext() if quiet else show_progress(),  # the next step reads all datasets
         resolve_scenario_arguments(source, settings, executor) as (file, overrides),
-        restore_torch_settings(),
         grant_trust(trust),
     ):
         options = ComparisonOptions(

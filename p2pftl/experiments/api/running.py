@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal
@@ -130,32 +130,17 @@ def run(
         checked = load_scenario(*provided, variant=variant, method=method)
         objects = list_given_objects()
         folder = folder or choose_run_path(checked.name)
-        with restore_torch_settings():
-            outcome = run_scenario(
-                checked,
-                out=folder,
-                executor=executor,
-                address=address,
-                make_display=lambda: choose_display(quiet),
-                force=force,
-                resume=resume,
-                report=report,
-            )
+        outcome = run_scenario(
+            checked,
+            out=folder,
+            executor=executor,
+            address=address,
+            make_display=lambda: choose_display(quiet),
+            force=force,
+            resume=resume,
+            report=report,
+        )
     notices.info("\n".join(outcome.lines))
     if outcome.interrupted:
         raise KeyboardInterrupt
     return replace(open(folder), is_trusted=True, objects=objects)
-
-
-@contextmanager
-def restore_torch_settings() -> Iterator[None]:
-    """Restore torch's thread count and deterministic mode, which a run changes, on exit."""
-    import torch
-
-    threads = torch.get_num_threads()
-    mode = torch.get_deterministic_debug_mode()
-    try:
-        yield
-    finally:
-        torch.set_num_threads(threads)
-        torch.set_deterministic_debug_mode(mode)

@@ -23,6 +23,7 @@ from p2pftl.core.utils.import_path import export_import_path
 from p2pftl.core.utils.resources import Gpu, match_gpu_numbering
 from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.signals import InterruptHandler
+from p2pftl.learning.math_settings import MathSettings
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.scenario.gpu_allocation import GpuAllocator
 from p2pftl.simulation.reaper import start_cleanup_process
@@ -291,6 +292,7 @@ def _build_environment(gpu: Gpu | None) -> dict[str, str]:
     """Return environment variables that give a worker this import path, one thread and `gpu`."""
     variables = {**os.environ, "OMP_NUM_THREADS": "1", **export_import_path()}
     variables[OUTPUT_IS_LOG_VARIABLE] = "1"
+    variables |= MathSettings.read().export()
     if gpu:
         variables |= match_gpu_numbering() | {"CUDA_VISIBLE_DEVICES": gpu.name}
     return variables

@@ -151,6 +151,7 @@ def compute_embeddings(
     hook = EmbeddingHook(features.network)
     try:
         batches = iterate_logits(features, vector, cohort, frozen, rows)
-        return join_batches((hook.embeddings.cpu().double() for _ in batches), len(cohort)).numpy()
+        embeddings = join_batches((hook.embeddings for _ in batches), len(cohort))
+        return embeddings.cpu().double().numpy()
     finally:
         hook.close()

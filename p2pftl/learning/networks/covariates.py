@@ -14,6 +14,7 @@ from torch.nn.functional import pad
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.learning.device_memory import upload
 from p2pftl.learning.networks.structure import GroupedNetwork
 
 
@@ -24,7 +25,7 @@ def attach_covariates(
     if covariates is None:
         return values
     extra = covariates if isinstance(covariates, Tensor) else torch.tensor(covariates)
-    extra = extra.to(values.device)[(..., *[None] * (values.dim() - 2))]
+    extra = upload(extra, values.device)[(..., *[None] * (values.dim() - 2))]
     return torch.cat((values, extra.expand(-1, -1, *values.shape[2:])), 1)
 
 

@@ -21,11 +21,15 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import Vector
 from p2pftl.learning.config import ComputeSettings
+from p2pftl.learning.device_memory import download_vector, get_device_memory, upload
+from p2pftl.learning.math_settings import FULL_FLOAT32, PYTORCH_DEFAULTS, use_math
+from p2pftl.learning.networks.compilation import run_uncompiled
 from p2pftl.learning.networks.covariates import WithCovariates, attach_covariates, split_covariates
 from p2pftl.learning.networks.deep_supervision import DeepSupervisionOutputs
 from p2pftl.learning.networks.isolation import discard_state_changes
 from p2pftl.learning.networks.number_types import NumberTypes
 from p2pftl.learning.networks.precision import autocast_compute
+from p2pftl.learning.networks.recording import PassRecorder
 from p2pftl.learning.networks.structure import GroupedNetwork, NetworkStructure, SelectOutputs
 
 CPU_FP32 = ComputeSettings(precision="fp32", device="cpu")
@@ -94,10 +98,12 @@ class FlatModule:
         covariates: number of the channels that `forward_from` passes straight to the head
         is_private: whether the network computes under differential privacy. Features and
             embeddings are then computed image by image, and a user's network keeps no state.
+        math: how a GPU rounds float32 in p2pftl's own passes
         number_types: the types that a user's network has in the user's own code
     """
 
     is_private = False
+    math = PYTORCH_DEFAULTS
     number_types = NumberTypes()
     _is_isolated = False
 
@@ -153,12 +159,13 @@ class FlatModule:
         """
         if isinstance(self.module, GroupedNetwork):
             values = self.prepare_input(inputs)
-            with autocast_compute(self.compute):
+            with use_math(self.math), autocast_compute(self.compute):
                 return self.module.forward_groups(values, 0, depth)
         features: list[Tensor] = []
         # A copy, because dropout may change it in place.
-        with self.head.register_forward_pre_hook(
-            lambda _, given: features.append(given[0].clone())
+        with (
+            self.head.register_forward_pre_hook(lambda _, given: features.append(given[0].clone())),
+            run_uncompiled(),
         ):
             self(inputs)
         return features[0]
@@ -168,6 +175,26 @@ class FlatModule:
 
         At depth 0, `values` are the raw inputs.
         """
+        with use_math(self.math):
+            return self._forward_from(values, depth)
+
+    def forward_recorded(self, values: Tensor, depth: int) -> Any:
+        """Run `forward_from`, on a GPU by replaying CUDA graphs where `recorder` has them.
+
+        The outputs allow one backward pass, before the next call. It adds to `grad`.
+        """
+        if self.device.type == "cpu":
+            return self.forward_from(values, depth)
+        forward = partial(self._forward_from, depth=depth)
+        with use_math(self.math):
+            return self.recorder.run(forward, values, (depth, self.compute, self.math))
+
+    @cached_property
+    def recorder(self) -> PassRecorder:
+        """The CUDA graphs of this network."""
+        return PassRecorder(nn.ModuleList([self.preprocess or nn.Identity(), self.module]))
+
+    def _forward_from(self, values: Tensor, depth: int) -> Any:
         values, covariates = split_covariates(values, self.covariates)
         values = values if depth else self.prepare_input(values)
         if isinstance(self.module, GroupedNetwork):
@@ -189,7 +216,7 @@ class FlatModule:
 
     def prepare_input(self, inputs: Tensor) -> Tensor:
         """Move inputs to the network's device, and preprocess them."""
-        inputs = inputs.to(self.device)
+        inputs = upload(inputs, self.device)
         return self.apply_memory_format(
             inputs if self.preprocess is None else self.preprocess(inputs)
         )
@@ -210,16 +237,29 @@ class FlatModule:
         self.compute = replace(self.compute, precision="fp32")
         with ExitStack() as stack:
             stack.callback(setattr, self, "compute", compute)
+            stack.callback(setattr, self, "math", self.math)
+            self.math = FULL_FLOAT32
             for layer in self.module.modules():
                 if isinstance(layer, nn.GroupNorm):
                     stack.enter_context(layer.register_forward_pre_hook(_make_contiguous))
             yield
 
-    def load(self, vector: Vector) -> None:
-        """Set all parameters and statistics to `vector`."""
-        np.copyto(self._numbers, vector)
-        if self.device.type != "cpu":
-            self.flat.copy_(torch.from_numpy(self._numbers))
+    def load(self, vector: Vector, *, keep: bool = False) -> None:
+        """Set all parameters and statistics to `vector`.
+
+        Args:
+            keep: whether a GPU keeps a copy for later calls with the same array, which then must
+                never change. A twin's model is scored several times, and then trained.
+        """
+        if self.device.type == "cpu":
+            np.copyto(self.flat.numpy(), vector)
+        else:
+            memory = get_device_memory(self.device)
+            send = partial(upload, vector, self.device)
+            kept = memory.find(vector, "model")
+            if keep:
+                kept = memory.keep(vector, "model", vector.nbytes, send)
+            self.flat.copy_(send() if kept is None else kept)
         for buffer, first in self._counters:
             buffer.copy_(first)
         for buffer, view in self._integer_buffers.values():
@@ -287,11 +327,14 @@ class FlatModule:
 
     def to_vector(self) -> Vector:
         """Return a copy of all parameters and statistics as one vector."""
-        vector = self.get_parameter_vector_view()
-        return vector.copy() if self.device.type == "cpu" else vector
+        return download_vector(self.collect_values())
 
     def get_parameter_vector_view(self) -> Vector:
-        """Return the parameter vector, which on the CPU shares memory with the model.
+        """Return the parameter vector, which on the CPU shares memory with the model."""
+        return self.collect_values().numpy(force=True)
+
+    def collect_values(self) -> Tensor:
+        """Return `flat`, with the present values of the integer buffers.
 
         Raises:
             ScenarioError: E118 if float32 cannot hold the value of an integer buffer
@@ -302,7 +345,7 @@ class FlatModule:
                 fix = "count in larger units, or make it a float buffer"
                 raise ScenarioError(codes.OUT_OF_RANGE, problem, where="model", fix=fix)
             view.copy_(buffer)
-        return self._numbers if self.device.type == "cpu" else self.flat.cpu().numpy()
+        return self.flat
 
     def split_into_tensors(self, flat: Tensor, depth: int = 0) -> dict[str, Tensor]:
         """Split a flat vector into named tensor views, for layer group `depth` and later ones.
@@ -384,10 +427,8 @@ class FlatModule:
         tensors = dict(self.module.named_parameters()) | dict(self.module.named_buffers())
         first = {name: tensors[name].detach().cpu().numpy() for name in self.layout.names}
         # torch aligns its memory to cache lines, numpy does not: a step would take a tenth longer.
-        values = torch.from_numpy(self.layout.flatten(first)).clone()
-        self._numbers: Vector = values.numpy()
+        self.flat = torch.from_numpy(self.layout.flatten(first)).to(self.device, copy=True)
         self.module.to(self.device)
-        self.flat = values.to(self.device)  # on the CPU both share their memory
         self.grad = torch.zeros_like(self.flat)
         gradients = self.split_into_tensors(self.grad)
         self.parameters: Mapping[str, nn.Parameter] = {

@@ -65,7 +65,7 @@ class StagePooling:
         if not self.is_spatial:
             return pool_feature_map(features)
         cells = features.float().permute(0, 2, 3, 1).flatten(1, 2)
-        weights = self._compute_centre_weights(features.shape[2]).to(cells.device)
+        weights = self._compute_centre_weights(features.shape[2], cells.device)
         blocks = [(cells * weights[:, None]).sum(1)]
         if self.embedding == "stages":
             mean = cells.mean(1)
@@ -74,9 +74,10 @@ class StagePooling:
             blocks = [mean, (variance + 1e-12).sqrt(), *blocks]
         return torch.cat([pool_feature_map(block) for block in blocks], 1)
 
-    def _compute_centre_weights(self, side: int) -> Tensor:
+    def _compute_centre_weights(self, side: int, device: torch.device) -> Tensor:
         """Return Gaussian weights [side x side] about the image's centre, which sum to 1."""
-        offsets = torch.arange(side) / side + 0.5 / (self.padded_size or side) - 0.5
+        cells = torch.arange(side, device=device)
+        offsets = cells / side + 0.5 / (self.padded_size or side) - 0.5
         squared_distances = (offsets[:, None] ** 2 + offsets**2).flatten()
         return (-squared_distances / (2 * CENTRE_SPREAD**2)).softmax(0)
 

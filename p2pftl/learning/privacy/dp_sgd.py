@@ -45,7 +45,9 @@ from p2pftl.learning.algorithms.hooks import TrainingHooks
 from p2pftl.learning.batching import count_batches, iterate_batches
 from p2pftl.learning.cached_backbone import count_frozen_groups
 from p2pftl.learning.config import TrainingConfig
+from p2pftl.learning.device_memory import upload
 from p2pftl.learning.interfaces import Batch, TrainingDiverged
+from p2pftl.learning.math_settings import use_math
 from p2pftl.learning.networks.flat_module import FlatModule, FunctionalCallWrapper
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, PhaseOptimizer
 from p2pftl.learning.privacy.settings import GaussianMechanism
@@ -82,7 +84,7 @@ class NoiseSource:
 
     def draw_normal(self, count: int, device: torch.device | str = "cpu") -> Tensor:
         """Return [count] standard normal numbers, float64. The host draws only their bits."""
-        integers = torch.from_numpy(self.draw_integers(count).view(np.int64)).to(device)
+        integers = upload(self.draw_integers(count).view(np.int64), device)
         normal: Tensor = torch.special.ndtri((integers.double() + 0.5) / 2.0**52)
         return normal
 
@@ -151,7 +153,8 @@ class PrivateTraining:
         anchor = {name: network.parameters[name].detach().clone() for name in phase.trained}
         state = optimizer_state if optimizer_state and keeps_state else {}
         try:
-            with use_isolated_random_state(network.device, int(self.source.draw_integers(1)[0])):
+            seed = int(self.source.draw_integers(1)[0])
+            with use_math(network.math), use_isolated_random_state(network.device, seed):
                 state = self._run_phase(phase, start, anchor, state)
         finally:
             network.set_trainable(())

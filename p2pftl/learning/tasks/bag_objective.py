@@ -13,6 +13,7 @@ from torch import Tensor
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.data.bags import Bags, Floats, Rows
+from p2pftl.learning.device_memory import upload
 from p2pftl.learning.interfaces import Batch
 from p2pftl.learning.metrics import iterate_outputs, join_batches
 from p2pftl.learning.networks.deep_supervision import DeepSupervisionOutputs
@@ -67,7 +68,7 @@ class BagObjective(NetworkObjective):
         bags = self._bags.rows
         parts = [part for rows in bags for part in np.split(rows, range(size, len(rows), size))]
         outputs = join_batches(iterate_outputs(self._layers, self.cohort, parts), len(self.cohort))
-        return np.asarray(outputs.double().numpy()[np.concatenate(bags).argsort()])
+        return np.asarray(outputs.cpu().double().numpy()[np.concatenate(bags).argsort()])
 
     def _choose_key_slices(self, rows: RowIndices) -> RowIndices:
         """Return the row, the pooling group and the label column of each slice, [3, B]."""
@@ -98,9 +99,9 @@ class BagObjective(NetworkObjective):
         self._target_shape = batch.targets.shape[1:]  # an augmentation may return soft labels
         targets = batch.targets.reshape(len(rows), -1)
         if len(self._key_rows) > 1:  # the slices say nothing about the other labels
-            is_other = torch.from_numpy(columns[:, None] != np.arange(targets.shape[1]))
-            targets = targets.masked_fill(is_other.to(targets.device), torch.nan)
-        marks = torch.from_numpy(groups[:, None]).to(targets)
+            is_other = columns[:, None] != np.arange(targets.shape[1])
+            targets = targets.masked_fill(upload(is_other, targets.device), torch.nan)
+        marks = upload(groups[:, None], targets.device).to(targets)
         return replace(batch, targets=torch.cat((targets, marks), 1))
 
     def list_sampled_labels(self) -> Rows:

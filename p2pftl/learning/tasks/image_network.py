@@ -13,6 +13,7 @@ from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.metrics import join_batches, pool_outputs
 from p2pftl.learning.networks.backbones import build_backbone
 from p2pftl.learning.networks.covariates import attach_covariates
+from p2pftl.learning.result_cache import Predictor
 
 
 def build_image_network(spec: ModelSpec, outputs: int) -> nn.Module:
@@ -33,6 +34,8 @@ def read_inputs(cohort: Cohort, rows: slice) -> Tensor:
 
 def compute_image_predictions(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:
     """Return the output of a network for all images of a cohort, [N, outputs]."""
+    if isinstance(network, Predictor) and network.predict_cohort:
+        return network.predict_cohort(cohort)
     parts = track_items("evaluating batches", cohort.split_for_inference())
     batches = (read_inputs(cohort, rows) for rows in parts)
     return join_batches(map(network, batches), len(cohort))

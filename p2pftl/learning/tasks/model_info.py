@@ -47,6 +47,7 @@ class NetworkInfo:
         compute_device: the device that `compute` selects on this machine
         device_note: why this machine's GPU is not used, or ""
         number_types: the names of the network's floating-point types other than float32
+        unrecorded: why a GPU trains without CUDA graphs, or "" if it uses them
     """
 
     layout: ParameterLayout
@@ -56,6 +57,7 @@ class NetworkInfo:
     compute_device: str
     device_note: str
     number_types: tuple[str, ...] = ()
+    unrecorded: str = ""
 
 
 def inspect_network(
@@ -77,6 +79,7 @@ def inspect_network(
             E118 or E126 if the optimizer cannot be used
     """
     from p2pftl.learning.networks.build import describe_normalisation
+    from p2pftl.learning.networks.copying import copy_and_check
     from p2pftl.learning.networks.device import explain_cpu_fallback, resolve_device_name
     from p2pftl.learning.networks.precision import choose_precision
     from p2pftl.learning.torch_optimizers import check_optimizer
@@ -97,6 +100,8 @@ def inspect_network(
         )
         fix = "convert it by .float(), or pass your own `train`, which gets the network's own types"
         raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="model", fix=fix)
+    if network is not None and training_config.function is not None:
+        copy_and_check(network.module)  # the function gets a copy
     if network is not None and knowledge is not None and knowledge.uses_embeddings:
         check_embeddings(network, data.model)
     layout = task.get_layout(data) if network is None else network.layout
@@ -118,7 +123,14 @@ def inspect_network(
     layout = extend_layout(layout, data.model, knowledge)
     device = resolve_device_name(compute.device)
     note = explain_cpu_fallback(compute.device)
-    return NetworkInfo(layout, compute, normalisation, has_constants, device, note, number_types)
+    unrecorded = "the task has its own training step"
+    if training_config.function:
+        unrecorded = "your own function trains"
+    elif network is not None and not task.is_detector:
+        unrecorded = network.recorder.obstacle
+    return NetworkInfo(
+        layout, compute, normalisation, has_constants, device, note, number_types, unrecorded
+    )
 
 
 def _check_training_step(data: DataShape) -> None:

@@ -48,6 +48,8 @@ from p2pftl.learning.interfaces import (
     RoundWorkload,
     Teacher,
 )
+from p2pftl.learning.math_settings import FULL_FLOAT32
+from p2pftl.learning.metrics import iterate_outputs, join_batches
 from p2pftl.learning.networks.build import NetworkBuilder
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
@@ -131,6 +133,9 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
     def build() -> FlatModule:
         network = policy.build_flat_network(setup.data, setup.seed, setup.compute)
         network.is_private = setup.is_private
+        # Sums over many images are inverted or released, and must agree between unlike machines.
+        if setup.is_private or (setup.knowledge and setup.knowledge.has_closed_form_head):
+            network.math = FULL_FLOAT32
         return network
 
     model = setup.make_once(NETWORK_KEY, build)
@@ -353,7 +358,7 @@ class NetworkLearner(Learner):
 
     def make_predictor(self, vector: Vector, round: int) -> Callable[[Tensor], Tensor]:
         """Load `vector` and return an inference function, valid until the network is reused."""
-        self.model.load(vector)
+        self.model.load(vector, keep=True)
         self.model.freeze()
         layers = self.cache.wrap_frozen_layers(self.count_cacheable_groups(round))
 
@@ -364,10 +369,14 @@ class NetworkLearner(Learner):
             )
             return outputs.to(inputs.device)
 
+        def predict_all(cohort: Cohort) -> Tensor:
+            return join_batches(iterate_outputs(layers, cohort), len(cohort)).cpu()
+
         device = self.model.device.type
         if self.results is not None and round >= self.last_round:
-            return FinalPredictor(predict, device, hash_model(vector), self.results)
-        return Predictor(predict, device)
+            model = hash_model(vector)
+            return FinalPredictor(predict, device, model, self.results, predict_cohort=predict_all)
+        return Predictor(predict, device, predict_cohort=predict_all)
 
     def embed_images(self, vector: Vector, cohort: Cohort, round: int) -> npt.NDArray[np.float64]:
         """Return the embeddings [N, width]; outputs of layers frozen in `round` may be cached."""

@@ -17,6 +17,8 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.datasets.cohort import DatasetCohort
 from p2pftl.learning.augmentation import ShiftsAndFlips, call_augmentation, rescan_at_random
 from p2pftl.learning.config import TrainingConfig
+from p2pftl.learning.device_images import StoredBatch, keep_images
+from p2pftl.learning.device_memory import CPU, upload
 from p2pftl.learning.feature_cache import AugmentedView, CachedFeatures
 from p2pftl.learning.interfaces import Batch, PendingBatch
 from p2pftl.learning.metrics import compute_log_priors
@@ -25,8 +27,6 @@ from p2pftl.learning.networks.deep_supervision import compute_mean_loss
 from p2pftl.learning.tasks.interfaces import NetworkPolicy
 from p2pftl.learning.training_loop import Objective, RowIndices, TrainingKey
 from p2pftl.learning.transfer import Phase
-
-CPU = torch.device("cpu")
 
 
 @dataclass
@@ -92,7 +92,9 @@ class NetworkObjective(Objective):
         # Cached features need the network. A user's code may draw from global generators, whose
         # numbers would then depend on the timing of the threads. The training thread reads such
         # batches itself, while the GPU computes the previous step.
-        if self._is_built_in and (self._view is None or not self._layers.depth):
+        if not self._is_built_in or (self._view is not None and self._layers.depth):
+            return
+        if not self._is_read_on_device():
             read = self._read_random_batch if self._view is None else self._read_view
             self._prefetched = {self._name_batch(rows, step): reader.submit(read, rows, step)}
 
@@ -102,8 +104,17 @@ class NetworkObjective(Objective):
         batch = (future.result() if future else read(rows, step)).finish(self.network.device)
         if self._view is None:
             batch = self._compute_inputs(batch, rows, step)
-        targets = move_tensors(batch.targets, self.network.device)
-        return Batch(batch.inputs, targets, self._layers.depth)
+        elif not self._layers.depth:
+            batch = replace(batch, inputs=self._attach_covariates(batch.inputs, rows))
+        inputs, targets = move_tensors((batch.inputs, batch.targets), self.network.device)
+        return Batch(inputs, targets, self._layers.depth)
+
+    def _is_read_on_device(self) -> bool:
+        """Return whether a GPU has the images, and the CPU has nothing to do for a batch."""
+        config = self.training_config
+        if config.rescan or config.augment or not self._takes_images:
+            return False
+        return keep_images(self.cohort, self.network.device) is not None
 
     def _name_batch(self, rows: RowIndices, step: int) -> Hashable:
         """Return all that a batch depends on. A new epoch may change its rows or its view."""
@@ -112,10 +123,16 @@ class NetworkObjective(Objective):
     def _read_view(self, rows: RowIndices, step: int) -> PendingBatch:
         """Return the features of images that have fixed augmentations or none."""
         assert self._view is not None
-        inputs = self._layers.read_features(self._view, rows)
+        targets = self.policy.get_targets(self.cohort, rows)
+        if not (self._layers.depth or self._rescanned):
+            return self._view.read_batch(rows, self.network.device, targets)
+        # Rescans are computed on the CPU.
+        read = self._layers.read_features if self._layers.depth else AugmentedView.read_images
+        inputs = read(self._view, rows)
         if self._rescanned and (chosen := self._choose_rescans(len(rows), step)):
-            inputs[chosen] = self._layers.read_features(self._rescanned, rows[chosen])
-        return Batch(inputs, self.policy.get_targets(self.cohort, rows))
+            positions = upload(np.array(chosen), inputs.device)
+            inputs[positions] = read(self._rescanned, rows[chosen])
+        return Batch(inputs, targets)
 
     def _read_random_batch(self, rows: RowIndices, step: int) -> PendingBatch:
         """Return the task's batch with the built-in augmentations of this step."""
@@ -124,6 +141,13 @@ class NetworkObjective(Objective):
         pending: PendingBatch
         if self._draws_items:
             pending = Batch(*self.cohort.draw_batch(rows, int(generator.integers(2**62))))
+        elif self._takes_images:
+            config = self.training_config
+            moves = ShiftsAndFlips.draw(len(rows), config, generator)
+            device = CPU if config.rescan or config.augment else self.network.device
+            targets = self.policy.get_targets(self.cohort, rows)
+            pending = StoredBatch.read(self.cohort, rows, device, moves, targets)
+            pending = pending.finish(CPU) if device == CPU else pending
         else:
             read = self.policy.read_batch if self._is_built_in else self.policy.make_batch
             pending = read(self.cohort, rows, self.training_config, generator)
@@ -144,11 +168,15 @@ class NetworkObjective(Objective):
             if inputs.is_cuda:
                 inputs, targets = move_tensors((inputs, targets), CPU)
             inputs, targets = call_augmentation(augment, inputs, targets, self.key, step)
-        if self.network.covariates:
-            inputs = attach_covariates(inputs, self.cohort.covariates[rows])
+        inputs = self._attach_covariates(inputs, rows)
         if self._augments or self.training_config.rescan:
             return Batch(self._layers.compute_features(inputs), targets)
         return Batch(self._layers.get_or_compute_features(inputs), targets)
+
+    def _attach_covariates(self, inputs: Tensor, rows: RowIndices) -> Tensor:
+        if not self.network.covariates:
+            return inputs
+        return attach_covariates(inputs, self.cohort.covariates[rows])
 
     def _choose_rescans(self, count: int, step: int) -> list[int]:
         """Choose the positions in a batch of `count` images that show a rescan instead."""
@@ -163,13 +191,14 @@ class NetworkObjective(Objective):
         # With batch size 1, batch statistics would normalise away the image's brightness.
         if len(batch.inputs) == 1 and self._takes_images:
             self.network.freeze_norm_statistics()
+        forward = self.network.forward_recorded if self.may_replay else self.network.forward_from
         try:
-            return self.network.forward_from(batch.inputs, batch.depth)
+            return forward(batch.inputs, batch.depth)
         except ValueError:
             if len(batch.inputs) > 1:
                 raise
             self.network.freeze_norm_statistics()  # a single value has no variance
-            return self.network.forward_from(batch.inputs, batch.depth)
+            return forward(batch.inputs, batch.depth)
 
     def list_sampled_labels(self) -> npt.NDArray[np.int64]:
         """Return labels whose class frequencies match those of the training batches."""
@@ -181,7 +210,7 @@ class NetworkObjective(Objective):
         # Balanced softmax (Ren et al. 2020, https://arxiv.org/abs/2007.10740).
         if loss == "balanced":
             log_priors = compute_log_priors(self.list_sampled_labels(), outputs.shape[1])
-            outputs = outputs + torch.from_numpy(log_priors).to(outputs)
+            outputs = outputs + upload(log_priors, outputs.device).to(outputs)
         compute = (
             loss.import_function() if isinstance(loss, UserFunction) else self.policy.compute_loss
         )
@@ -191,7 +220,7 @@ class NetworkObjective(Objective):
 def move_tensors(value: Any, device: torch.device) -> Any:
     """Move all tensors in a nested sequence, mapping or dataclass to `device`."""
     if isinstance(value, Tensor):
-        return value.to(device)
+        return upload(value, device)
     if isinstance(value, Mapping):
         return {key: move_tensors(part, device) for key, part in value.items()}
     if type(value) in (tuple, list):

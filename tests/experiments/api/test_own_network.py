@@ -202,3 +202,97 @@ def test_network_for_images_keeps_its_keys_and_still_takes_images_from_0_to_1(
     images = torch.rand(3, 1, size, size)
     normalised = (images - 0.5) / 0.35
     assert torch.allclose(twin.model()(images), network(normalised), atol=1e-5)
+
+
+def run_own_loop(network, out, function=train, **keys):
+    kind = next(network.parameters()).dtype
+    data = {"a": make_dataset(1, kind), "b": make_dataset(2, kind)}
+    own = {"train": function, "evaluate": evaluate, "monitor": {"loss": "min"}}
+    return p2pftl.run(model=network, data=data, **own, out=out, quiet=True, report=False, **keys)
+
+
+class WithLambda(Plain):
+    def __init__(self):
+        super().__init__()
+        self.embed = lambda inputs: self.body(inputs)
+
+    def forward(self, inputs):
+        return self.head(self.embed(inputs))
+
+
+def compile_forward(path):
+    network = Plain()
+    layer = network.get_submodule(path)
+    layer.forward = torch.compile(layer.forward, backend="eager")
+    return network
+
+
+@pytest.mark.parametrize(
+    ("build", "name"),
+    [
+        (WithLambda, "network.embed"),
+        slow(lambda: compile_forward(""), "network.forward"),
+        slow(lambda: compile_forward("body"), "body.forward"),
+    ],
+)
+def test_network_whose_copy_would_train_the_original_is_refused(tmp_path, build, name):
+    with pytest.raises(P2pftlError, match=f"E140 .*{name} refers to the original"):
+        run_own_loop(build(), tmp_path / "run", rounds=1)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # of the compiler
+@pytest.mark.parametrize("transfer", ["full", "head"])
+def test_second_compiled_run_saves_the_tensors_of_a_plain_run(tmp_path, transfer):
+    network = Plain()
+    run_own_loop(torch.compile(network, backend="aot_eager"), tmp_path / "first", rounds=1)
+    compiled = torch.compile(network, backend="aot_eager")
+    found = run_network(compiled, tmp_path / "second", transfer=transfer).twin("a").model()
+    expected = run_network(network, tmp_path / "plain", transfer=transfer).twin("a").model()
+    torch.testing.assert_close([*found.parameters()], [*expected.parameters()])
+
+
+@pytest.mark.parametrize("method", ["local", slow("gossip")])
+def test_float64_updates_that_are_too_small_for_float32_add_up(tmp_path, method):
+    seen = []
+
+    def nudge(network, loader, round):
+        seen.append(network.head.bias[0].item())
+        network.head.bias.data += 1e-5
+        network.head.weight.data += 0.1
+
+    network = Plain().double()
+    network.head.bias.data.fill_(1000.0)
+    run = run_own_loop(network, tmp_path / "run", nudge, rounds=10, method=method)
+    assert max(seen) == pytest.approx(1000.00009, abs=1e-9)
+    assert run.twin("a").model().head.bias[0].item() == torch.tensor(1000.0001).item()
+
+
+def test_float64_run_whose_result_float32_cannot_hold_is_refused(tmp_path):
+    def nudge(network, loader, round):
+        network.head.bias.data += 1e-5
+
+    network = Plain().double()
+    network.head.bias.data.fill_(1000.0)
+    with pytest.raises(P2pftlError, match=r"E128 .*float64"):
+        run_own_loop(network, tmp_path / "run", nudge, rounds=2)
+
+
+def test_kept_state_has_any_number_type(tmp_path):
+    kinds = [torch.bfloat16, torch.float8_e4m3fn, torch.float16, torch.complex64, torch.bool]
+    values = {str(kind): torch.arange(6).reshape(2, 3).T.to(kind) for kind in kinds}
+    values |= {"scalar": torch.tensor(1.5).bfloat16(), "complex": 1 + 2j}
+    restored = []
+
+    def keep(network, loader, round):
+        state = dict(values) if round.number == 1 else {}
+        optimizer = torch.optim.Adam(network.parameters())
+        round.keep(state, optimizer)
+        nn.functional.cross_entropy(
+            network(next(iter(loader))[0]), torch.zeros(16).long()
+        ).backward()
+        optimizer.step()
+        restored.append(state)
+
+    run_own_loop(make_bfloat16(), tmp_path / "run", keep, rounds=2, checkpoint={"every": 1})
+    assert repr(restored[-1]) == repr(values)

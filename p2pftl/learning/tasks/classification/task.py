@@ -61,7 +61,7 @@ class ClassificationLearner(NetworkLearner):
 
         def compute() -> npt.NDArray[np.float32]:
             batches = iterate_logits(self.cache, vector, cohort, self.count_cacheable_groups(round))
-            return join_batches(batches, len(cohort)).numpy()
+            return join_batches(batches, len(cohort)).numpy(force=True)
 
         return torch.from_numpy(self.test_once("logits", vector, cohort, round, compute).copy())
 

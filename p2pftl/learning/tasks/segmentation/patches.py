@@ -15,6 +15,7 @@ from torch.nn.functional import affine_grid, grid_sample
 
 from p2pftl.core.intervals import Floats, Integers
 from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.learning.device_memory import upload
 from p2pftl.learning.tasks.interfaces import Batch, RowIndices
 
 Corner = tuple[int, ...]
@@ -55,8 +56,8 @@ class RawPatches:
 
     def finish(self, device: torch.device) -> Batch:
         """Rotate and zoom the patches, and scale their values, on `device`."""
-        images = self.images.to(device)
-        masks = self.masks.to(device)
+        images = upload(self.images, device)
+        masks = upload(self.masks, device)
         if self.transforms is not None:
             grid = _make_grid(self.transforms, self.plane, images.shape[-2:], device)
             images = _resample(images, grid, "bilinear")
@@ -205,7 +206,7 @@ def _make_grid(
     shifts = transforms @ [*patch_radii, 1] / region_radii - 1
     theta = np.dstack((linear[:, ::-1, ::-1], shifts[:, ::-1]))
     size = [len(theta), 1, *plane]
-    return affine_grid(torch.from_numpy(theta).to(device), size, align_corners=True)
+    return affine_grid(upload(theta, device), size, align_corners=True)
 
 
 def _resample(regions: Tensor, grid: Tensor, mode: str) -> Tensor:

@@ -21,6 +21,7 @@ from torch import Tensor
 
 from p2pftl.core.utils.progress import track_items
 from p2pftl.data.volumes.cohort import Volume, VolumeCohort
+from p2pftl.learning.device_memory import upload
 from p2pftl.learning.result_cache import Predictor
 from p2pftl.learning.tasks.segmentation.patches import Corner, extract_input_patch, scale_to_window
 
@@ -58,7 +59,7 @@ def segment_volumes(
             patches = np.stack(
                 [extract_input_patch(volume, corner, window, context) for corner in batch]
             )
-            inputs = scale_to_window(torch.from_numpy(patches).to(device), cohort.window)
+            inputs = scale_to_window(upload(patches, device), cohort.window)
             probabilities = network(inputs).softmax(1).movedim(1, -1)
             yield from probabilities.reshape(len(batch), *box, -1).mul_(weights)
 

@@ -1,4 +1,4 @@
-"""Run every task on a GPU, or on a stand-in for one, and compare with the CPU."""
+"""Run every task on a stand-in for a GPU, and compare with the CPU. `tests/gpu` uses a real one."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ from p2pftl.scenario.participant_factory import ParticipantFactory
 from p2pftl.simulation.worker import convert_error
 from tests.support.cases import keep_fast
 from tests.support.cli.app import app
+from tests.support.experiments.device_runs import NETWORK, run_on, write_case_files
 from tests.support.experiments.task_cases import (
     ADAM,
     BASE,
@@ -39,45 +40,13 @@ from tests.support.experiments.task_cases import (
     write_new_image,
 )
 from tests.support.hub import save_timm_model
-from tests.support.learning.shapes import stripes
-from tests.support.runs import CliResult, run_locally, write_scenario
-from tests.support.stand_in_gpu import NO_DRIVER, OLD_CARD, OLD_DRIVER, use_gpu, use_stand_in_gpu
-
-NETWORK = """
-from torch import nn
-
-def build(classes=2):
-    return nn.Sequential(
-        nn.Conv2d(1, 4, 3, 2), nn.BatchNorm2d(4), nn.ReLU(), nn.Conv2d(4, 4, 3, 2), nn.ReLU(),
-        nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Dropout(0.2), nn.Linear(4, classes),
-    )
-"""
-AUGMENTATION = """
-import torch
-
-def jitter(images, labels, generator):
-    return images + 0.05 * torch.randn_like(images), labels
-"""
+from tests.support.runs import run_locally, write_scenario
+from tests.support.stand_in_gpu import NO_DRIVER, OLD_CARD, OLD_DRIVER, use_stand_in_gpu
 
 
 @pytest.fixture
-def folder(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder with the files that the cases name."""
-    monkeypatch.setenv("P2PFTL_CACHE", str(synthetic_cache))
-    for seed, name in enumerate("ab"):
-        images = stripes(40, 2, size=32, seed=seed)
-        np.savez(tmp_path / f"{name}.npz", train_images=images.pixels, train_labels=images.labels)
-    (tmp_path / "network.py").write_text(NETWORK)
-    (tmp_path / "own.py").write_text(AUGMENTATION)
-    return tmp_path
-
-
-def run_on(device: str, folder: Path, changes: dict[str, Any]) -> CliResult:
-    file = write_scenario(folder, BASE, **changes, compute={"device": device})
-    ran = run_locally(file, "-q", out=folder / device)
-    assert ran.code == 0, ran.out + ran.err
-    assert ran.summary["twins"]["ct-01"]["compute_device"] == device
-    return ran
+def folder(tmp_path: Path) -> Path:
+    return write_case_files(tmp_path)
 
 
 @pytest.mark.parametrize("case", keep_fast(CASES, "own-network"))
@@ -86,9 +55,7 @@ def test_run_on_simulated_gpu_matches_cpu_results(folder: Path, case: str) -> No
         save_timm_model(folder / "tiny")
     expected = run_on("cpu", folder, CASES[case])
     image = write_new_image(folder, (BASE | CASES[case])["data"])
-    # A real GPU rounds differently, and draws other dropout masks. The stand-in does neither.
-    slack = 1e4 if torch.cuda.is_available() else 1
-    with use_gpu() as gpu:
+    with use_stand_in_gpu() as gpu:
         found = run_on("cuda", folder, CASES[case])
         gpu.convolutions = 0
         on_cpu = predict(expected, image, "--device", "cpu")
@@ -98,16 +65,14 @@ def test_run_on_simulated_gpu_matches_cpu_results(folder: Path, case: str) -> No
         trained_on_gpu = predict(found, image)
     assert on_gpu
     assert on_gpu == pytest.approx(on_cpu, abs=1e-4)
-    assert trained_on_gpu == pytest.approx(on_cpu, abs=1e-4 * slack)
+    assert trained_on_gpu == pytest.approx(on_cpu, abs=1e-4)
     assert gpu.backward_passes or case in ("lda", "gossip_lda")
     assert found.models.keys() == expected.models.keys() != set()
     for name, file in expected.models.items():
         tensors = load(found.models[name])
         for key, values in load(file).items():
-            np.testing.assert_allclose(
-                tensors[key], values, atol=1e-6 * slack, err_msg=f"{name} {key}"
-            )
-    assert found.summary["mean"] == pytest.approx(expected.summary["mean"], abs=1e-5 * slack)
+            np.testing.assert_allclose(tensors[key], values, atol=1e-6, err_msg=f"{name} {key}")
+    assert found.summary["mean"] == pytest.approx(expected.summary["mean"], abs=1e-5)
 
 
 @pytest.mark.slow
@@ -115,7 +80,7 @@ def test_own_dataset_and_functions_on_simulated_gpu_match_cpu_results(tmp_path: 
     scenario = Path(__file__).parents[4] / "examples/projects/table.yaml"
     settings = {"rounds": 2, "incidents": [], "local_baseline": False, "report": False}
     expected = p2pftl.run(scenario, **settings, compute={"device": "cpu"}, out=tmp_path / "cpu")
-    with use_gpu() as gpu:
+    with use_stand_in_gpu() as gpu:
         found = p2pftl.run(scenario, **settings, compute={"device": "cuda"}, out=tmp_path / "cuda")
     assert gpu.backward_passes
     assert found.summary["mean"] == pytest.approx(expected.summary["mean"], abs=1e-3)
@@ -125,7 +90,7 @@ def test_own_dataset_and_functions_on_simulated_gpu_match_cpu_results(tmp_path: 
 def test_evaluate_uses_requested_device(folder: Path) -> None:
     run = run_on("cpu", folder, {}).folder
     command = ["evaluate", f"{run}/models/ct-01.safetensors", str(run), f"--out={folder}/report"]
-    with use_gpu() as gpu:
+    with use_stand_in_gpu() as gpu:
         for device in ("cpu", "cuda"):
             result = CliRunner().invoke(app, [*command, "--force", f"--device={device}"])
             assert result.exit_code == 0, result.output
@@ -134,7 +99,7 @@ def test_evaluate_uses_requested_device(folder: Path) -> None:
 
 def test_auto_precision_on_gpu_ignores_cpu_instructions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_bf16": True}, raising=False)
-    with use_gpu():
+    with use_stand_in_gpu():
         for device, precision in (("auto", "fp32"), ("cpu", "bf16")):
             compute = ComputeSettings(precision="auto", device=device)
             assert choose_precision(compute, "compact") == precision
@@ -264,7 +229,7 @@ def test_gpu_run_with_augmentation_from_torch_generator_depends_only_on_seed(fol
     file = write_scenario(folder, BASE, **changes)
     digests = set()
     for number in range(2):
-        with use_gpu(), torch.random.fork_rng(devices=[]):
+        with use_stand_in_gpu(), torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(number)
             digests.add(run_locally(file, out=folder / str(number)).digest)
     assert len(digests) == 1
@@ -281,7 +246,7 @@ def test_detector_on_gpu_compiles_nothing(folder: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(module, "is_compile_supported", lambda _: True)
     compiled = torch.compile(inspect.unwrap(module._roi_align), backend=refuse_graph)
     monkeypatch.setattr(module, "_roi_align", counted := Mock(side_effect=compiled))
-    with use_gpu():
+    with use_stand_in_gpu():
         run_on("cuda", folder, CASES["detection"] | {"rounds": 1})
     assert counted.called
 
@@ -313,7 +278,7 @@ def test_gpu_reads_next_batch_in_another_thread_without_changing_the_result(
     monkeypatch.setattr(network_objective, "make_generator", note_thread(make_generator))
     monkeypatch.setattr(NetworkPolicy, "get_targets", note_thread(get_targets))
     file = write_scenario(folder, BASE, **PREFETCHED[case], rounds=1, compute={"device": "cuda"})
-    with use_gpu():
+    with use_stand_in_gpu():
         prefetched = run_locally(file, out=folder / "ahead")
         assert set(threads) - {main_thread()}
         threads.clear()
@@ -337,7 +302,7 @@ def test_own_dataset_is_read_only_in_the_training_thread(tmp_path: Path) -> None
             return torch.rand(4) + index, index % 2
 
     settings = {"rounds": 1, "training": SGD, "compute": {"device": "cuda"}, "report": False}
-    with use_gpu() as gpu:
+    with use_stand_in_gpu() as gpu:
         data = {"a": Noise(), "b": Noise()}
         p2pftl.run(model=lambda: torch.nn.Linear(4, 2), data=data, **settings, out=tmp_path / "run")
     assert gpu.backward_passes
@@ -364,12 +329,12 @@ def test_own_augmentation_runs_before_the_host_waits_for_the_previous_step(
 
     def note_batch(*arguments: Any) -> Any:
         batch = make_batch(*arguments)
-        waits.extend(gpu.reads - before for before in reads_at_step)
+        waits.extend(gpu.waits - before for before in reads_at_step)
         reads_at_step.clear()
         return batch
 
     def note_step(*arguments: Any) -> Any:
-        reads_at_step.append(gpu.reads)
+        reads_at_step.append(gpu.waits)
         return compute_outputs(*arguments)
 
     monkeypatch.setattr(network_objective.NetworkObjective, "make_batch", note_batch)

@@ -22,7 +22,7 @@ from p2pftl.learning.tasks.segmentation.patches import (
 )
 from p2pftl.learning.tasks.segmentation.sliding_window import segment_volumes
 from tests.support.learning.spheres import make_spheres
-from tests.support.stand_in_gpu import use_gpu, use_stand_in_gpu
+from tests.support.stand_in_gpu import use_stand_in_gpu
 
 ROWS = np.array([2, 0])
 CLASSES = 5
@@ -182,7 +182,7 @@ def test_rotated_patches_equal_scipy_on_whole_slices(
     module = sample_patches.__module__
     monkeypatch.setattr(f"{module}._draw_corner", Mock(side_effect=corners))
     monkeypatch.setattr(f"{module}._draw_transform", Mock(side_effect=matrices))
-    with use_gpu():
+    with use_stand_in_gpu():
         batch = draw_patches(cohort, rows, window, 1, 0, False, random, zoom=2, device=device)
         assert batch.inputs.device.type == batch.targets.masks.device.type == device
         found = batch.inputs[:, 0].cpu() * 1024 - 512, batch.targets.masks.cpu()
