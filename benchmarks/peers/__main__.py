@@ -38,6 +38,7 @@ NO_TELEMETRY = {
 }
 PACKAGES = {
     "flower": ("flwr[simulation]",),
+    "pfl": ("pfl[pytorch]",),  # only for `benchmarks.gpu`
     "nvflare": ("nvflare",),
     "fluke": ("fluke-fl",),
     "p2pfl": ("p2pfl[torch,dp]", "pyarrow<20", "huggingface_hub<1"),
