@@ -8,13 +8,13 @@ from collections.abc import Callable
 from typing import Any, Concatenate
 
 import ray
-from ray.exceptions import RayError
 
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.hospital.node.host import Host, HostDied, HostOutputs, raise_if_error
 from p2pftl.simulation.ray.actor_log import log_events, open_actor_log
 from p2pftl.simulation.ray.cluster import CHECK_INTERVAL, RayCluster
+from p2pftl.simulation.ray.failures import ActorLost, classify_ray_errors
 
 
 class LiveTwinActor(Host):
@@ -50,8 +50,9 @@ class RayHost:
                 if not self._cluster.is_alive:  # the answer would never come
                     raise HostDied
                 await asyncio.wait([answer], timeout=CHECK_INTERVAL)
-            result: T | P2pftlError = answer.result()
-        except RayError:
+            with classify_ray_errors():
+                result: T | P2pftlError = answer.result()
+        except ActorLost:
             raise HostDied from None
         finally:
             answer.cancel()  # also keeps asyncio from logging an error that nobody has read

@@ -16,6 +16,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -32,6 +33,7 @@ from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.cpu_slots import CpuSlots
 from p2pftl.simulation.event_queue import MessageInTransit, StepResult
 from p2pftl.simulation.ray.actor_log import SimulationLog, log_events, open_actor_log
+from p2pftl.simulation.ray.failures import classify_ray_errors
 from p2pftl.simulation.ray.reports import (
     ActorFailure,
     ActorLocation,
@@ -411,9 +413,16 @@ class WorkerActor:
 
     def _run_in_worker[T](self, act: Callable[[], T]) -> T:
         """Call `act` in the worker's thread, and return its result."""
-        results: queue.SimpleQueue[T] = queue.SimpleQueue()
-        self._jobs.put(lambda: results.put(act()))
-        return results.get()
+        result: Future[T] = Future()
+
+        def job() -> None:
+            try:
+                result.set_result(act())
+            except Exception as error:  # the thread would end, and the driver wait for ever
+                result.set_exception(error)
+
+        self._jobs.put(job)
+        return result.result()
 
     def _advance(self, name: str, until: float) -> None:
         """Deliver buffered messages, advance one participant, and queue its step report."""
@@ -509,6 +518,7 @@ class WorkerActor:
         self._outbox.since = 0.0
 
 
+@classify_ray_errors()
 def _send_messages(
     run: int, actors: Mapping[int, Any], outgoing: Sequence[tuple[int, MessageInTransit]]
 ) -> None:
@@ -534,5 +544,5 @@ def _catch_errors[T](subject: str, act: Callable[[], T]) -> T | ActorFailure:
     """Return the result of `act`, or an `ActorFailure` with the sanitised error."""
     try:
         return act()
-    except Exception as error:
+    except (Exception, SystemExit) as error:  # `sys.exit` would end only the worker's thread
         return ActorFailure(convert_error(subject, error))

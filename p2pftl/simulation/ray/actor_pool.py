@@ -10,20 +10,19 @@ from dataclasses import dataclass
 from typing import Any
 
 import ray
-from ray.exceptions import ActorUnavailableError, RayActorError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from p2pftl.scenario.gpu_allocation import GpuAllocator
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray.actor import WorkerActor
 from p2pftl.simulation.ray.cluster import RayCluster
+from p2pftl.simulation.ray.failures import ActorLost, ActorOutOfMemory, ActorSilent
 from p2pftl.simulation.ray.placement import WorkerPlacement, place_workers
 from p2pftl.simulation.ray.reports import ActorLocation, identify_machine
 from p2pftl.simulation.ray.reservation import Reservation
 
 ANSWER_TIMEOUT = 60.0  # seconds for an actor to reply to a short call, or to exit
 ACTOR_START_TIMEOUT = 120.0  # seconds for a new process to start on a cluster that may be full
-ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a message to arrive
 
 
 @dataclass
@@ -38,6 +37,7 @@ class ActorRecord:
         location: where the actor runs, None until `location_ref` has been read
         frozen: whether the watchdog killed the actor for being unresponsive
         has_reported: whether the actor has reported since the watchdog's last check
+        checks_before_start: number of the watchdog's checks at which the actor had not started
     """
 
     actor: Any
@@ -49,6 +49,7 @@ class ActorRecord:
     location: ActorLocation | None = None
     frozen: bool = False
     has_reported: bool = False
+    checks_before_start: int = 0
 
 
 class ActorRegistry:
@@ -166,7 +167,7 @@ class ActorRegistry:
         """Return where an actor runs.
 
         Raises:
-            RayError: if the actor does not reply
+            ActorLost: if the actor does not reply
         """
         record = self.actors[number]
         if record.location is None:
@@ -193,8 +194,10 @@ class ActorRegistry:
         online = {machine.id for machine in self.cluster.machines()}
         return self.actors[number].placement.machine not in online
 
-    def describe_actor_death(self, record: ActorRecord) -> str:
+    def describe_actor_death(self, record: ActorRecord, loss: ActorLost) -> str:
         """Describe why an actor is dead."""
+        if isinstance(loss, ActorOutOfMemory):
+            return "Ray killed its process for lack of memory"
         if record.frozen:
             return "its process was frozen and did not respond"
         up = {machine.id for machine in self.cluster.machines()}
@@ -204,8 +207,8 @@ class ActorRegistry:
 
     def _record_location(self, number: int, ref: ray.ObjectRef[ActorLocation]) -> bool:
         try:
-            self.actors[number].location = ray.get(ref)
-        except RayError:
+            self.actors[number].location = self.cluster.get(ref)
+        except ActorLost:
             return False
         return True
 
@@ -234,11 +237,9 @@ def _wait_for_actor_death(cluster: RayCluster, actor: Any) -> bool:
     while time.monotonic() < deadline:
         try:
             cluster.get(actor.get_location.remote(), timeout=1.0)
-        except ActorUnavailableError:
+        except ActorSilent:
             time.sleep(0.1)
-        except RayActorError:
+        except ActorLost:
             return True
-        except RayError:
-            continue
         time.sleep(0.01)
     return False

@@ -20,7 +20,7 @@ import ray
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
-from p2pftl.core.utils.resources import count_usable_cores, match_gpu_numbering
+from p2pftl.core.utils.resources import count_usable_cores, match_gpu_numbering, measure_free_memory
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray import head
@@ -37,6 +37,7 @@ from p2pftl.simulation.ray.environment import (
     use_own_token,
     use_private_token,
 )
+from p2pftl.simulation.ray.failures import classify_ray_errors
 from p2pftl.simulation.ray.forking.control import NO_FORKS, ForkServer, take_fork_server
 from p2pftl.simulation.ray.placement import Machine
 from p2pftl.simulation.ray.worker_setup import make_setup_hook
@@ -52,6 +53,7 @@ MAX_CAUSE_LENGTH = 200  # characters
 CHECK_INTERVAL = 1.0  # seconds of waiting between two checks that Ray is alive
 START_POLL_INTERVAL = 0.1  # seconds
 ADDRESS_FILE = "ray/ray_current_cluster"  # below RAY_TMPDIR; `ray.init` connects to this address
+MIN_OBJECT_STORE_BYTES = 100_000_000
 MEMORY_HINT = "check that there is enough free memory"
 HEAD_LOG = "head.log"
 QUIET: dict[str, Any] = {
@@ -183,8 +185,14 @@ class RayCluster:
                 return done
 
     def get[T](self, ref: ray.ObjectRef[T], timeout: float = math.inf) -> T:
-        """Return a result as `ray.get` does, but raise E624 if Ray dies meanwhile."""
-        return ray.get(ref, timeout=None if self.wait([ref], timeout=timeout) else 0)
+        """Return a result as `ray.get` does.
+
+        Raises:
+            ActorLost: see `classify_ray_errors`
+            P2pftlError: likewise, and E624 if Ray dies meanwhile
+        """
+        with classify_ray_errors():
+            return ray.get(ref, timeout=None if self.wait([ref], timeout=timeout) else 0)
 
     def machines(self) -> list[Machine]:
         """Return the machines that are up."""
@@ -355,17 +363,14 @@ def _parse_machine(node: dict[str, Any]) -> Machine:
 
 
 def _choose_object_store_size() -> int | None:
-    """Return Ray's object store size in bytes: a quarter of free memory, None if unknown.
+    """Return Ray's object store size in bytes: a quarter of the memory that this process may take.
 
-    If the messages in transit need more, Ray spills some to disk.
+    If the messages in transit need more, Ray spills some to disk. Without /dev/shm, as on macOS,
+    the result is None, and Ray chooses.
     """
     try:
         shared = os.statvfs("/dev/shm")
-        available = next(
-            int(line.split()[1]) * 1024
-            for line in Path("/proc/meminfo").read_text().splitlines()
-            if line.startswith("MemAvailable")
-        )
-    except OSError, StopIteration:
+    except OSError:
         return None
-    return max(100_000_000, min(available, shared.f_bavail * shared.f_frsize) // 4)
+    free = min(measure_free_memory(), shared.f_bavail * shared.f_frsize)
+    return max(MIN_OBJECT_STORE_BYTES, free // 4)

@@ -12,7 +12,6 @@ scheduler instead restarts the participants in a new actor from their last saved
 from __future__ import annotations
 
 import contextlib
-import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -21,16 +20,9 @@ from pathlib import Path
 from typing import Any
 
 import ray
-from ray.exceptions import (
-    ActorUnschedulableError,
-    GetTimeoutError,
-    RayActorError,
-    RayError,
-    RayTaskError,
-)
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, P2pftlError, ScenarioError, UsageError
+from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.resources import Gpu
 from p2pftl.core.utils.terminal_text import format_count
@@ -43,18 +35,19 @@ from p2pftl.simulation.interfaces import (
     ParticipantAdvanced,
     ParticipantsDied,
 )
-from p2pftl.simulation.ray.actor_pool import (
-    ACTOR_START_TIMEOUT,
-    ACTOR_TIMEOUT,
-    ANSWER_TIMEOUT,
-    ActorRegistry,
-)
+from p2pftl.simulation.ray.actor_pool import ACTOR_START_TIMEOUT, ActorRegistry
 from p2pftl.simulation.ray.cluster import RayCluster
+from p2pftl.simulation.ray.failures import (
+    ActorLost,
+    ActorOutOfMemory,
+    ActorUnplaced,
+    classify_ray_errors,
+)
 from p2pftl.simulation.ray.machine_checks import check_machines, name_machine_in_error
 from p2pftl.simulation.ray.placement import split_by_data_location
 from p2pftl.simulation.ray.reports import ActorFailure, MessageId, RoutingUpdate, StepReports
 from p2pftl.simulation.ray.reservation import Reservation
-from p2pftl.simulation.ray.user_objects import explain_unloadable_objects, send_user_code_by_value
+from p2pftl.simulation.ray.user_objects import send_user_code_by_value
 from p2pftl.simulation.ray.watchdog import ActorWatchdog
 from p2pftl.simulation.worker import (
     AdvanceOrder,
@@ -67,6 +60,7 @@ from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.keys import PrivateKeys
 
 MAX_START_ATTEMPTS = 3  # for an actor that dies before its first round
+MESSAGE_TIMEOUT = 600.0  # seconds without any report, after which messages in flight count as lost
 type FirstStepsRef = ray.ObjectRef[list[StepResult] | ActorFailure]
 
 
@@ -160,15 +154,11 @@ class RayExecutor:
             self.notice("importing torch")
         while True:
             number = self._actor_numbers[name]
+            answer = self._actors[number].actor.call_in_worker_thread.remote(function)
             try:
-                result: T = self._get_result(
-                    self._actors[number].actor.call_in_worker_thread.remote(function),
-                    timeout=ACTOR_TIMEOUT,
-                )
-            except RayError as error:
+                result: T = self._get_result_of(number, answer)
+            except ActorLost as error:
                 self._restart_actor(number, "importing torch", error)
-            except P2pftlError as error:
-                raise name_machine_in_error(error, self._actors, number) from None
             else:
                 return result
 
@@ -200,7 +190,8 @@ class RayExecutor:
         build_participant, self._private_keys = split_private_keys(build_participant)
         if self._run == 1:  # later starts, such as those of baselines, reuse the actors
             self.notice(f"starting {format_count(len(worker_groups), 'actor')}")
-        self._worker_arguments = ray.put(build_participant), ray.put(store)
+        with classify_ray_errors():
+            self._worker_arguments = ray.put(build_participant), ray.put(store)
         numbers = self._assign_actors(worker_groups)
         if self._run == 1 and len(self.cluster.machines()) > 1:
             check_machines(self._actors, store.folder, self._make_trial(build_participant, store))
@@ -218,20 +209,13 @@ class RayExecutor:
         # Collect the first steps, restarting actors that die while loading their data.
         starting = {begin(group): group for group in worker_groups}
         steps: dict[str, list[StepResult]] = {}  # by the first name of the group
-        deadline = time.monotonic() + ACTOR_TIMEOUT
         while starting:
-            done = self.cluster.wait(starting, timeout=deadline - time.monotonic())
-            if not done:
-                raise UsageError(
-                    codes.PROCESS_DIED,
-                    f"{len(starting)} Ray actors did not start in {ACTOR_TIMEOUT:.0f} s",
-                    fix="raise twins_per_actor",
-                )
-            group = starting.pop(done[0])
+            [done] = self.cluster.wait(starting)
+            group = starting.pop(done)
             number = self._actor_numbers[group[0]]
             try:
-                steps[group[0]] = self._get_first_steps(done[0], number, group)
-            except RayActorError as error:
+                steps[group[0]] = self._get_result_of(number, done)
+            except ActorLost as error:
                 self._restart_actor(number, "reading its studies", error)
                 starting[begin(group)] = group
         if self._run == 1:  # later starts find the actors running, and take a moment
@@ -287,7 +271,7 @@ class RayExecutor:
         }
         return numbers
 
-    def _restart_actor(self, number: int, activity: str, error: RayError) -> None:
+    def _restart_actor(self, number: int, activity: str, error: ActorLost) -> None:
         """Restart an actor that died before its first round.
 
         Args:
@@ -295,33 +279,37 @@ class RayExecutor:
             error: the error of the failed call
 
         Raises:
-            UsageError: E610 if the actor dies repeatedly, or is alive but did not reply
+            UsageError: E610 if the actor dies repeatedly, E622 if that is for lack of memory
         """
         names = self._list_names(number)
         record = self._actors[number]
-        again = isinstance(error, RayActorError) and record.deaths + 1 < MAX_START_ATTEMPTS
+        again = record.deaths + 1 < MAX_START_ATTEMPTS
         replacement = self._actors.restart_actor(names, record) if again else None
         if replacement is None:
-            fate = "did not answer" if isinstance(error, GetTimeoutError) else "died"
-            raise UsageError(
-                codes.PROCESS_DIED,
-                f"the process of {', '.join(names[:4])} {fate} while {activity}"
-                + (f", {record.deaths + 1} times" if record.deaths else ""),
-                fix="free some memory, or raise twins_per_actor",
-            ) from error
+            times = f", {record.deaths + 1} times" if record.deaths else ""
+            raise _explain_deaths(names, activity + times, error) from None
         self.notice(f"the process of {names[0]} died while {activity}: starting it again")
         self._forget_actor(number, [])
         self._actors.kill_actor(number)
         self._actor_numbers |= dict.fromkeys(names, replacement)
         self._moved += names
 
-    def _get_result[T](self, ref: ray.ObjectRef[T | ActorFailure], timeout: float = math.inf) -> T:
-        """Return the result of an actor call, raising the error if it is an `ActorFailure`."""
-        with explain_unloadable_objects():
-            result = self.cluster.get(ref, timeout)
+    def _get_result[T](self, ref: ray.ObjectRef[T | ActorFailure]) -> T:
+        """Return the result of an actor call, raising the error if it is an `ActorFailure`.
+
+        The call may take any time. The watchdog ends an actor that is frozen.
+        """
+        result = self.cluster.get(ref)
         if isinstance(result, ActorFailure):
             raise result.error
         return result
+
+    def _get_result_of[T](self, number: int, ref: ray.ObjectRef[T | ActorFailure]) -> T:
+        """Return a result like `_get_result`, but name the actor's machine if it lacks a file."""
+        try:
+            return self._get_result(ref)
+        except P2pftlError as error:
+            raise name_machine_in_error(error, self._actors, number) from None
 
     def _list_arguments(self, names: Sequence[str]) -> tuple[object, ...]:
         """Return the builder, checkpoint store and private keys to pass to an actor."""
@@ -331,34 +319,6 @@ class RayExecutor:
     def _list_names(self, number: int) -> list[str]:
         """Return the participants in an actor, sorted."""
         return sorted(name for name, actor in self._actor_numbers.items() if actor == number)
-
-    def _get_first_steps(
-        self, ref: FirstStepsRef, number: int, names: Sequence[str]
-    ) -> list[StepResult]:
-        """Wait for an actor to start its participants, and return their first step results.
-
-        Raises:
-            RayActorError: if the actor's process died
-            UsageError: E610 if the actor did not reply
-            P2pftlError: the data cannot be used; if they are missing, the error names the machine
-        """
-        try:
-            address = self._actors.get_actor_location(number).address
-            steps: list[StepResult] = self._get_result(ref)
-        except RayActorError:
-            raise
-        except RayError as error:
-            cause = getattr(getattr(error, "cause", None), "client_exc", None)
-            if isinstance(cause, ScenarioError):  # a file of the scenario, while it was unpickled
-                problem = f"{cause.problem}, on the machine {address}"
-                raise ScenarioError(cause.code, problem, fix=cause.fix) from None
-            problem = f"the process of {', '.join(names[:4])} died while reading its studies"
-            raise UsageError(
-                codes.PROCESS_DIED, problem, fix="free some memory, or raise twins_per_actor"
-            ) from error
-        except P2pftlError as error:
-            raise name_machine_in_error(error, self._actors, number) from None
-        return steps
 
     def _forget_actor(self, number: int, names: Collection[str]) -> None:
         """Discard a dead actor's pending calls and requests, and report its lost messages.
@@ -381,8 +341,8 @@ class RayExecutor:
         for number, group in groups.items():
             try:
                 ref = self._actors[number].actor.find_received_messages.remote(group)
-                received = set(self.cluster.get(ref, timeout=ANSWER_TIMEOUT))
-            except KeyError, RayError:  # the receiver is dead too, as the next poll will show
+                received = set(self.cluster.get(ref))
+            except KeyError, ActorLost:  # the receiver is dead too, as the next poll will show
                 received = set()
             self._report_lost([key for key in group if key not in received])
 
@@ -408,7 +368,7 @@ class RayExecutor:
                 done = self.cluster.wait(self._awaited, len(self._awaited), timeout=0)
             for ref in done:
                 self._handle_news(ref)
-            if not done and time.monotonic() - idle_since > ACTOR_TIMEOUT:
+            if not done and time.monotonic() - idle_since > MESSAGE_TIMEOUT:
                 self._find_lost_messages(set(self._in_flight))  # unless training just takes long
                 idle_since = time.monotonic()
             if not self._reports:  # otherwise the next orders will follow from these reports
@@ -449,15 +409,10 @@ class RayExecutor:
         """Convert an actor's reply into step, delivery and crash reports for the scheduler."""
         number = self._awaited.pop(ref)
         try:
-            news: StepReports = ray.get(ref)
-        except RayTaskError as error:
-            raise P2pftlError(
-                codes.TWIN_FAILED,
-                f"a Ray actor stopped: {type(error.cause).__name__}",
-                fix="run with --executor local to debug",
-            ) from None
-        except RayError:
-            self._handle_dead_actor(number)
+            with classify_ray_errors():
+                news: StepReports = ray.get(ref)
+        except ActorLost as loss:
+            self._handle_dead_actor(number, loss)
             return
         self._actors[number].has_reported = True
         if news.failed is not None:
@@ -496,7 +451,7 @@ class RayExecutor:
         files: dict[str, str] = {}
         with _translate_death():
             for ref in refs:
-                files |= self._get_result(ref, timeout=ACTOR_TIMEOUT)
+                files |= self._get_result(ref)
         return files
 
     def set_total_rounds(self, names: Sequence[str], rounds: int) -> None:
@@ -508,8 +463,8 @@ class RayExecutor:
             for number, group in groups.items()
         ]
         for ref in refs:
-            with contextlib.suppress(RayActorError):  # the scheduler repeats this after a restart
-                self._get_result(ref, timeout=ACTOR_TIMEOUT)
+            with contextlib.suppress(ActorLost):  # the scheduler repeats this after a restart
+                self._get_result(ref)
 
     def vector(self, name: str) -> Vector:
         """Return the current parameters of a twin.
@@ -534,8 +489,7 @@ class RayExecutor:
 
         def call_actor() -> Any:
             actor = self._actors[self._actor_numbers[name]].actor
-            answer = getattr(actor, method).remote(name, *arguments)
-            return self._get_result(answer, timeout=ACTOR_TIMEOUT)
+            return self._get_result(getattr(actor, method).remote(name, *arguments))
 
         if self._unfinished & self._actor_numbers.keys():
             with _translate_death():
@@ -543,11 +497,14 @@ class RayExecutor:
         # All twins have finished, so the scheduler will not restart a dead actor. Do it here.
         try:
             return call_actor()
-        except RayActorError:
-            self._handle_dead_actor(self._actor_numbers[name])
+        except ActorLost as loss:
+            self._handle_dead_actor(self._actor_numbers[name], loss)
             for member in list(self._replacements):
                 self.restart_participant(member, 0, 0.0)
+        try:
             return call_actor()
+        except ActorLost as loss:
+            raise _explain_deaths([name], "its final models were read or tested", loss) from None
 
     # ------------------------------------------------------------------ crashes and restarts
 
@@ -555,8 +512,8 @@ class RayExecutor:
         """Kill a participant's process, and start a replacement actor for its restart."""
         number = self._actor_numbers.pop(name)
         record = self._actors[number]
-        with contextlib.suppress(RayError):  # it is dead already
-            self.cluster.get(record.actor.save_reported_states.remote(), timeout=ANSWER_TIMEOUT)
+        with contextlib.suppress(ActorLost):  # it is dead already
+            self.cluster.get(record.actor.save_reported_states.remote())
         self._forget_actor(number, [name])
         if not self._actors.kill_actor(number):
             raise P2pftlError(
@@ -574,16 +531,16 @@ class RayExecutor:
                 raise P2pftlError(codes.TWIN_UNREACHABLE, problem)
             try:
                 step = self._revive_in_actor(number, name, incarnation, at)
-            except RayError as error:
+            except ActorLost as error:
                 # Ray lists a lost machine as alive for some seconds, so the replacement may have
                 # been placed there. Only that is worth a second attempt.
-                is_misplaced = isinstance(error, ActorUnschedulableError)
+                is_misplaced = isinstance(error, ActorUnplaced)
                 is_misplaced = is_misplaced or self._actors.is_machine_lost(number)
                 self._replace_actor(number)
                 if is_last or not is_misplaced:
                     raise P2pftlError(
                         codes.TWIN_UNREACHABLE,
-                        f"the new process of {name} did not respond ({type(error).__name__})",
+                        f"the new process of {name} did not respond ({error})",
                     ) from error
             else:
                 self._actor_numbers[name] = number
@@ -597,7 +554,7 @@ class RayExecutor:
             self._run, number, *self._list_arguments([name]), name, incarnation, at
         )
         try:
-            step: StepResult = self._get_result(ref, timeout=ACTOR_TIMEOUT)
+            step: StepResult = self._get_result(ref)
         except CheckpointError as error:
             if error.code != codes.RUN_NOT_FOUND or len(self.cluster.machines()) == 1:
                 raise
@@ -619,7 +576,7 @@ class RayExecutor:
         if number not in self._actor_numbers.values():
             self._actors.kill_actor(number)
 
-    def _handle_dead_actor(self, number: int) -> None:
+    def _handle_dead_actor(self, number: int, loss: ActorLost) -> None:
         """Report a dead actor's participants, and start a replacement actor for them.
 
         Each time a replacement also dies, its participants are split between two actors.
@@ -636,8 +593,19 @@ class RayExecutor:
                 replacement = self._actors.restart_actor(group, record)
                 self._replacements |= dict.fromkeys(group, replacement)
         self._reports.append(
-            ParticipantsDied(tuple(names), self._actors.describe_actor_death(record))
+            ParticipantsDied(tuple(names), self._actors.describe_actor_death(record, loss))
         )
+
+
+def _explain_deaths(names: Sequence[str], activity: str, loss: ActorLost) -> UsageError:
+    """Return the error for an actor that is not started again: E622 for lack of memory, or E610."""
+    lacks_memory = isinstance(loss, ActorOutOfMemory)
+    fate = "ran out of memory" if lacks_memory else "died"
+    return UsageError(
+        codes.OUT_OF_MEMORY if lacks_memory else codes.PROCESS_DIED,
+        f"the process of {', '.join(names[:4])} {fate} while {activity}",
+        fix="free some memory, or raise twins_per_actor",
+    )
 
 
 def _build_and_discard(
@@ -658,7 +626,7 @@ def _translate_death() -> Iterator[None]:
     """
     try:
         yield
-    except RayActorError as error:
+    except ActorLost as error:
         raise CheckpointError(
             codes.PROCESS_DIED, "a worker process died while the run was being saved"
         ) from error

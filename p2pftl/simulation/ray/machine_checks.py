@@ -12,13 +12,12 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from ray.exceptions import RayError
-
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.simulation.ray.actor_pool import ACTOR_TIMEOUT, ActorRegistry
+from p2pftl.simulation.ray.actor_pool import ActorRegistry
+from p2pftl.simulation.ray.failures import ActorLost
 from p2pftl.simulation.ray.placement import WorkerPlacement
 from p2pftl.simulation.ray.reports import ActorFailure
 
@@ -35,6 +34,7 @@ _FIXES = {
         " HF_HOME to one before `ray start`"
     ),
     codes.RUN_FOLDER_NOT_SHARED: "set --out to a folder that all machines share at the same path",
+    codes.USER_CODE_NOT_LOADED: "",  # the error's own fix holds
 }
 
 
@@ -83,16 +83,17 @@ def name_machine_in_error(error: P2pftlError, actors: ActorRegistry, number: int
     if error.code not in _FIXES or len(actors.cluster.machines()) == 1:
         return error
     problem = f"{error.problem} on the machine {actors.get_actor_location(number).address}"
-    return type(error)(error.code, problem, where=error.where, fix=_FIXES[error.code])
+    fix = _FIXES[error.code] or error.fix
+    return type(error)(error.code, problem, where=error.where, fix=fix, quoted=error.quoted)
 
 
 def _run_check(actors: ActorRegistry, number: int, check: Callable[[], None]) -> None:
     answer = actors[number].actor.call_in_worker_thread.remote(check)
     try:
-        result = actors.cluster.get(answer, timeout=ACTOR_TIMEOUT)
-    except RayError as error:
+        result = actors.cluster.get(answer)
+    except ActorLost as error:
         machine = actors[number].placement.machine[:8]
-        problem = f"the Ray node {machine} could not be checked ({type(error).__name__})"
+        problem = f"the Ray node {machine} could not be checked ({error})"
         fix = "give every machine the same packages and the scenario's folder; see `ray list nodes`"
         raise UsageError(codes.PROCESS_DIED, problem, fix=fix) from error
     if isinstance(result, ActorFailure):

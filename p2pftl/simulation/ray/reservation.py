@@ -19,7 +19,6 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 
 import ray
-from ray.exceptions import RayError
 from ray.util.placement_group import (
     PlacementGroup,
     placement_group,
@@ -33,6 +32,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.resources import Gpu, list_gpus
 from p2pftl.learning.config import DeviceChoice
 from p2pftl.simulation.ray.cluster import RayCluster
+from p2pftl.simulation.ray.failures import ActorLost
 from p2pftl.simulation.ray.placement import Machine, WorkerPlacement
 
 logger = logging.getLogger(__name__)
@@ -211,9 +211,9 @@ class Reservation:
         for claim, answer in zip(claims, answers, strict=True):
             try:
                 card = replace(self._cluster.get(answer, GPU_ANSWER_TIMEOUT), machine=claim.machine)
-            except RayError as error:
+            except ActorLost as error:
                 node = claim.machine[:8]
-                problem = f"a GPU of the Ray node {node} gave no answer ({type(error).__name__})"
+                problem = f"a GPU of the Ray node {node} gave no answer ({error})"
                 fix = "give every machine the same packages; see `ray list nodes`"
                 raise UsageError(codes.PROCESS_DIED, problem, fix=fix) from error
             claim.card = card = cards.setdefault((card.machine, card.name), card)

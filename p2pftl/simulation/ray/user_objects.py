@@ -9,7 +9,6 @@ from contextlib import ExitStack, contextmanager
 from types import ModuleType
 
 from ray import cloudpickle
-from ray.exceptions import RayTaskError
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
@@ -40,24 +39,19 @@ def send_user_code_by_value() -> Iterator[None]:
         yield
 
 
-@contextmanager
-def explain_unloadable_objects() -> Iterator[None]:
-    """Raise E139 if an actor's call fails because the actor cannot deserialise the objects."""
-    try:
-        yield
-    except RayTaskError as error:
-        cause = getattr(error.cause, "client_exc", None)
-        keys = ", ".join(given.argument for given in list_given_objects())
-        if cause is None or isinstance(cause, P2pftlError) or not keys:
-            raise
-        text = " ".join(str(cause).split())[:MAX_ERROR_LENGTH]
-        raise UsageError(
-            codes.USER_CODE_NOT_LOADED,
-            f"a Ray actor cannot load one of these Python objects: {type(cause).__name__}: {text}",
-            where=keys,
-            fix='install the same packages on all machines, or use executor="local"',
-            quoted=text,
-        ) from None
+def explain_unloadable_objects(error: BaseException) -> UsageError | None:
+    """Return E139 for an actor's error while it deserialises, or None without Python objects."""
+    keys = ", ".join(given.argument for given in list_given_objects())
+    if isinstance(error, P2pftlError) or not keys:
+        return None
+    text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
+    return UsageError(
+        codes.USER_CODE_NOT_LOADED,
+        f"a Ray actor cannot load one of these Python objects: {type(error).__name__}: {text}",
+        where=keys,
+        fix='install the same packages on all machines, or use executor="local"',
+        quoted=text,
+    )
 
 
 def _list_user_modules() -> list[ModuleType]:

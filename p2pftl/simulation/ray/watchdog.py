@@ -12,22 +12,25 @@ from dataclasses import dataclass
 
 import psutil
 import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from p2pftl.core.utils.progress import Progress, add_progress_source
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray.actor_pool import ActorRecord, ActorRegistry
-from p2pftl.simulation.ray.reports import identify_machine
+from p2pftl.simulation.ray.reports import ActorLocation, identify_machine
 
 CHECK_INTERVAL = 2.5  # seconds
 PROGRESS_TIMEOUT = 0.2  # seconds
 MAX_IDLE_CHECKS = 3
 """Consecutive checks without a reply or CPU use after which a local actor is killed."""
 MAX_SILENT_CHECKS = 24
-"""Consecutive checks without a reply after which an actor on another machine is killed."""
-MAX_BUSY_CHECKS = 240
-"""Consecutive checks without a reply after which a local actor is killed even if it uses CPU.
+"""Consecutive checks without a reply or a sign of work after which a remote actor is killed."""
+MAX_BLOCKED_CHECKS = 240
+"""The same for a local actor, and for one that has not started yet."""
+WORKING_LOAD = 0.04
+"""Share of a core from which a process counts as working, which may hold the GIL for any time.
 
-Local training may hold the GIL for a while.
+Ray's own threads use less.
 """
 
 
@@ -38,14 +41,16 @@ class _Probe:
     Attributes:
         answer: reference to the result of the call
         cpu_time: processor time that the process has used, in seconds
-        checks: number of checks without a reply
+        checks: consecutive checks without a reply or a sign of work
         idle_checks: consecutive checks without a reply and without CPU use
+        load: a pending measurement of the process, if it is on another machine
     """
 
     answer: ray.ObjectRef[list[Progress]]
     cpu_time: float
     checks: int = 0
     idle_checks: int = 0
+    load: ray.ObjectRef[float] | None = None
 
 
 class ActorWatchdog:
@@ -100,7 +105,8 @@ class ActorWatchdog:
     def _is_frozen(self, number: int, record: ActorRecord) -> bool:
         if record.location is None:
             if not ray.wait([record.location_ref], timeout=0)[0]:
-                return False  # it has not started yet
+                record.checks_before_start += 1
+                return record.checks_before_start >= MAX_BLOCKED_CHECKS
             record.location = ray.get(record.location_ref)
         if record.has_reported:  # a ping would tell nothing new
             record.has_reported = False
@@ -111,14 +117,17 @@ class ActorWatchdog:
             answer = record.actor.list_progress.remote()
             self._probes[number] = _Probe(answer, self._read_cpu_time(record))
             return False
-        # The last ping is still pending. For a local actor, CPU use shows whether it is just busy.
+        # The last ping is still pending. CPU use shows whether it is just busy.
         probe.checks += 1
         if record.location.machine != self._machine:
+            _follow_remote_load(probe, record.location)
             return probe.checks >= MAX_SILENT_CHECKS
         before = probe.cpu_time
         probe.cpu_time = self._read_cpu_time(record)
         probe.idle_checks = probe.idle_checks + 1 if probe.cpu_time == before else 0
-        return probe.idle_checks >= MAX_IDLE_CHECKS or probe.checks >= MAX_BUSY_CHECKS
+        if probe.cpu_time - before >= WORKING_LOAD * CHECK_INTERVAL:
+            probe.checks = 0
+        return probe.idle_checks >= MAX_IDLE_CHECKS or probe.checks >= MAX_BLOCKED_CHECKS
 
     def _read_cpu_time(self, record: ActorRecord) -> float:
         """Return a local actor's CPU time in seconds, or 0 for an actor on another machine."""
@@ -137,3 +146,22 @@ class ActorWatchdog:
         if record.location is None or record.location.machine != self._machine:
             return None
         return processes.find_process(record.location.pid, record.location.created)
+
+
+def _follow_remote_load(probe: _Probe, location: ActorLocation) -> None:
+    """Have a task on a silent actor's machine measure its load, and note any sign of work."""
+    if probe.load is None and probe.checks >= MAX_IDLE_CHECKS:
+        machine = NodeAffinitySchedulingStrategy(location.ray_machine, soft=False)
+        task = ray.remote(_measure_load).options(num_cpus=0, scheduling_strategy=machine)
+        probe.load = task.remote(location)
+    elif probe.load is not None and ray.wait([probe.load], timeout=0)[0]:
+        load = probe.load
+        probe.load = None
+        if ray.get(load) >= WORKING_LOAD:
+            probe.checks = 0
+
+
+def _measure_load(location: ActorLocation) -> float:
+    """Return the share of a core that a process on this machine uses."""
+    process = processes.find_process(location.pid, location.created)
+    return float(process.cpu_percent(CHECK_INTERVAL)) / 100 if process else 0.0

@@ -18,6 +18,7 @@ from functools import partial
 from importlib.util import find_spec
 from ipaddress import ip_address
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -40,7 +41,8 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.simulation import processes
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.ray import watchdog
+from p2pftl.simulation.ray import cluster, watchdog
+from p2pftl.simulation.ray import executor as executor_module
 from p2pftl.simulation.ray.environment import MAX_TEMPORARY_PATH
 from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.simulation.scheduler import Scheduler
@@ -73,6 +75,7 @@ from tests.support.toys import (
     simulate,
     toy,
 )
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.ray
 FOUR = Ring(twins=4).build(1)
@@ -485,6 +488,89 @@ def test_watchdog_restarts_frozen_actor_but_not_actor_in_long_training(
     assert len(outcome.of(events.TwinDone)) == 4
     os.kill(executor.get_process_id("ct-02"), signal.SIGSTOP)
     assert (executor.vector("ct-02") == outcome.vectors["ct-02"]).all()
+
+
+@pytest.mark.slow
+def test_work_in_an_actor_may_take_hours(
+    executor: RayExecutor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = toy(FOUR, rounds=1)
+    conduct(run, executor, tmp_path, crews=packed(run))
+    clock = SimpleNamespace(monotonic=lambda: 3600 * time.monotonic())  # an hour in each second
+    for module in cluster, executor_module:
+        monkeypatch.setattr(module, "time", clock)
+    assert executor.run_with_torch(partial(time.sleep, 2.0)) is None
+    executor._actors[executor._actor_numbers["ct-01"]].actor.call_in_worker_thread.remote(
+        partial(time.sleep, 2.0)  # the next call waits for this one, as for a long final test
+    )
+    executor.set_total_rounds(["ct-01"], 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machine", ["this", "another"])
+def test_watchdog_spares_actor_that_computes_without_answering(
+    machine: str, executor: RayExecutor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = toy(FOUR, rounds=1)
+    conduct(run, executor, tmp_path, crews=packed(run))
+    number = executor._actor_numbers["ct-01"]
+    record = executor._actors[number]
+    process = psutil.Process(executor.get_process_id("ct-01"))
+    watcher = watchdog.ActorWatchdog(executor._actors)
+    watcher.stop()  # the test makes the checks itself
+    if machine == "another":
+        watcher._machine = "elsewhere"
+    monkeypatch.setattr(watchdog, "WORKING_LOAD", 1e-6)  # on a busy machine it gets little
+    record.actor.call_in_worker_thread.remote(partial(sum, range(10**15)))  # holds the GIL
+
+    def count_checks() -> int:
+        record.has_reported = False
+        time.sleep(0.05)
+        watcher._is_frozen(number, record)
+        return watcher._probes[number].checks
+
+    try:
+        wait_for(lambda: not ray.wait([record.actor.get_location.remote()], timeout=1.0)[0])
+        count_checks()
+        probe = watcher._probes[number]
+        probe.checks = watchdog.MAX_IDLE_CHECKS
+        wait_for(lambda: count_checks() == 0)
+        assert watcher._probes[number] is probe
+    finally:
+        process.kill()
+
+
+@pytest.mark.slow
+def test_function_that_exits_in_an_actor_is_an_error_and_no_endless_wait(
+    executor: RayExecutor, tmp_path: Path
+) -> None:
+    run = toy(FOUR, rounds=1)
+    conduct(run, executor, tmp_path, crews=packed(run))
+    with pytest.raises(P2pftlError, match=r"E700 .*SystemExit"):
+        executor.run_with_torch(sys.exit)
+
+
+@pytest.mark.slow
+def test_actor_that_ray_kills_for_lack_of_memory_is_restarted_and_then_reported(
+    executor: RayExecutor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = toy(FOUR, rounds=1)
+    conduct(run, executor, tmp_path, crews=packed(run))
+    get = ray.get
+    failures = [1]
+
+    def get_or_fail(ref: Any, **options: Any) -> Any:
+        result = get(ref, **options)
+        if result == 7 and failures[0]:
+            failures[0] -= 1
+            raise ray.exceptions.OutOfMemoryError("DOE^JANE")
+        return result
+
+    monkeypatch.setattr(ray, "get", get_or_fail)
+    assert executor.run_with_torch(lambda: 7) == 7
+    failures[0] = executor_module.MAX_START_ATTEMPTS
+    with pytest.raises(UsageError, match=r"E622 .*ran out of memory .* 3 times"):
+        executor.run_with_torch(lambda: 7)
 
 
 @pytest.mark.slow
