@@ -16,9 +16,9 @@ from typer.core import TyperGroup, TyperOption
 from p2pftl.core import codes
 from p2pftl.core.errors import (
     OUTPUT_IS_LOG_VARIABLE,
-    CheckpointError,
     P2pftlError,
     UsageError,
+    explain_full_disk,
     explain_out_of_memory,
 )
 from p2pftl.core.plugins.policy_files import locate_user_error
@@ -30,7 +30,6 @@ from p2pftl.core.utils.terminal_text import escape_control_characters, print_tex
 from p2pftl.reporting.report.terminal.progress_bar import show_progress
 
 DEBUG_VARIABLE = "P2PFTL_DEBUG"
-DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 PATH_ERRNOS = (errno.ENAMETOOLONG, errno.ELOOP)
 MAX_NAME_LENGTH = 60
 
@@ -77,7 +76,8 @@ class ErrorHandlingGroup(TyperGroup):
             if _shows_tracebacks():
                 print_text(traceback.format_exc(), sys.stderr)
             is_log = OUTPUT_IS_LOG_VARIABLE in os.environ
-            _print_error(error.format_for_files() if is_log else str(error))
+            shown = explain_full_disk(error) or error
+            _print_error(shown.format_for_files() if is_log else str(shown))
             # After exit code 2, systemd leaves a node to its operator instead of restarting it.
             raise typer.Exit(1 if error.code == codes.RAY_DIED else 2) from None
         except KeyboardInterrupt:
@@ -104,10 +104,9 @@ class ErrorHandlingGroup(TyperGroup):
                     )
                 )
                 raise typer.Exit(2) from None
-            if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS:
+            if full := explain_full_disk(error):
                 close_stdout()
-                reason = f"cannot write: {os.strerror(error.errno)}"
-                _print_error(str(CheckpointError(codes.DISK_FULL, reason, fix="free some space")))
+                _print_error(str(full))
                 raise typer.Exit(2) from None
             if known := explain_out_of_memory(error):
                 _print_error(str(known))

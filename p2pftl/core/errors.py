@@ -12,6 +12,7 @@ from contextlib import contextmanager
 
 from p2pftl.core import codes
 
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _FAILED_ALLOCATION = re.compile("DefaultCPUAllocator|std::bad_alloc")
 
 
@@ -114,6 +115,18 @@ def describe_os_error(error: OSError) -> str:
     Unlike `str(error)`, the result never contains a path, which could name a patient.
     """
     return os.strerror(error.errno) if error.errno else type(error).__name__
+
+
+def explain_full_disk(error: BaseException) -> CheckpointError | None:
+    """Return E509 if a write has failed for lack of space, and None for any other exception."""
+    if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS:
+        problem = f"cannot write: {os.strerror(error.errno)}"
+        return CheckpointError(codes.DISK_FULL, problem, fix="free some space")
+    if isinstance(error, P2pftlError) and error.code == codes.OUTPUT_NOT_WRITABLE:
+        full = explain_full_disk(error.__context__) if error.__context__ else None
+        if full:
+            return CheckpointError(full.code, error.problem, where=error.where, fix=full.fix)
+    return None
 
 
 def explain_out_of_memory(error: BaseException) -> P2pftlError | None:

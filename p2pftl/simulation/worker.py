@@ -341,7 +341,7 @@ def query_twin_models[T](twin: Twin, query: ModelQuery[T]) -> list[T]:
         return [result, result if (best == last).all() else query.compute(twin.task, best, data)]
 
 
-def convert_error(subject: str, error: Exception) -> P2pftlError:
+def convert_error(subject: str, error: BaseException) -> P2pftlError:
     """Convert an exception to a P2pftlError with a code location but no patient data."""
     if isinstance(error, P2pftlError):
         return error

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import tempfile
 from collections.abc import Iterator
@@ -11,7 +10,7 @@ from pathlib import Path
 from typing import Literal
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError
+from p2pftl.core.errors import DISK_FULL_ERRNOS, DataError
 from p2pftl.core.utils.atomic_write import make_private_folder
 
 Part = Literal["decoded", "features", "synthetic"]
@@ -58,7 +57,7 @@ def translate_cache_errors(chosen: str = "", action: str = "written") -> Iterato
         yield
     except OSError as error:
         folder = get_cache_folder(chosen)
-        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+        is_full = error.errno in DISK_FULL_ERRNOS
         fix = (
             "free some space (see p2pftl cache)"
             if is_full

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 
+from p2pftl.core.errors import explain_full_disk
 from p2pftl.core.utils.random_states import preserve_random_states
 from p2pftl.learning.torch_setup import preserve_torch_settings
 from p2pftl.simulation.reaper import end_new_cleanup_process
@@ -24,6 +25,9 @@ def preserve_process() -> Iterator[None]:
     """Restore the environment, the random states, and what torch and Ray are set to, afterwards.
 
     They belong to the whole process, so of overlapping calls only the last one restores them.
+
+    Raises:
+        CheckpointError: E509 in place of any other error that a full disk has caused
     """
     global _calls
     with _lock:
@@ -37,6 +41,10 @@ def preserve_process() -> Iterator[None]:
         _calls += 1
     try:
         yield
+    except Exception as error:
+        if full := explain_full_disk(error):
+            raise full from error
+        raise
     finally:
         with _lock:
             _calls -= 1

@@ -232,6 +232,8 @@ def _run_in_process(spec: RunSpec, executor: str, interrupts: InterruptHandler) 
                 report=False,
             )
         except P2pftlError as error:
+            if error.code == codes.DISK_FULL:  # no fault of this variant
+                raise
             log.write(f"{error.format_for_files()}\n")
             return "failed", error.format_for_files()
         log.writelines(f"{line}\n" for line in ended.lines)

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import builtins
+import errno
 import html
+import io
 import os
 import signal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +16,7 @@ import pytest
 
 import p2pftl
 from p2pftl.core.events import RoundDone
+from p2pftl.errors import P2pftlError
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.reporting.results.table import Table
 from tests.support.experiments.api import SMALL, Net, make_sites, train
@@ -70,3 +75,19 @@ def test_comparison_table_has_metric_name_without_the_escape_of_its_file(tmp_pat
     table = Table(("metric", "variant", "mean"), [("-log p", "gossip", -0.5)])
     (tmp_path / "summary.csv").write_text(table.to_csv())
     assert p2pftl.Comparison(tmp_path).table.to_numpy().tolist() == [["-log p", "gossip", -0.5]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", ["seed-1.yaml", "seed-1.log", "compare.html"])
+def test_full_disk_ends_a_comparison_with_its_error_code(
+    file: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(real: Any, path: object, mode: str = "r", *arguments: Any, **options: Any) -> Any:
+        if file in str(path) and "r" not in mode:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return real(path, mode, *arguments, **options)
+
+    for module in builtins, io:
+        monkeypatch.setattr(module, "open", partial(refuse, module.open))
+    with pytest.raises(P2pftlError, match=r"E509 .*free some space"):
+        compare(model=Net(), seeds=[1])
