@@ -19,6 +19,7 @@ For FedPer see Arivazhagan et al. 2019, https://arxiv.org/abs/1912.00818, and fo
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated, ClassVar, final
@@ -67,6 +68,9 @@ class TrainingPlan:
                 where="transfer",
                 fix="write TrainingPlan(Phase(trained), shared)",
             )
+
+    def __hash__(self) -> int:
+        return hash((len(self.phase.trained), len(self.shared)))  # a user's names may be a list
 
 
 class Transfer(Component, ABC):
@@ -283,6 +287,14 @@ class FedBN(Transfer):
             name for name, kind in zip(layout.names, layout.kinds, strict=True) if kind == "weight"
         )
         return TrainingPlan(Phase(layout.names), shared)
+
+
+def count_plans(transfer: Transfer, rounds: int, layout: ParameterLayout) -> Counter[TrainingPlan]:
+    """Count the rounds of each training plan, in the order in which the plans first occur."""
+    # By the method and not by a class attribute, which a subclass with its own plan would inherit.
+    if type(transfer).plan in (Full.plan, PartialTransfer.plan, FedPer.plan, FedBN.plan):
+        return Counter({transfer.plan(0, layout): rounds})
+    return Counter(transfer.plan(round, layout) for round in range(rounds))
 
 
 def _check_has_body(layout: ParameterLayout) -> None:

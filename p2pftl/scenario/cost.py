@@ -89,12 +89,14 @@ def _count_cloud_messages(federation: Federation, uploads: int) -> tuple[int, in
     replies = 0
     calls = 0
     before = settings.twins  # the first round needs no call
-    for upload in range(uploads):
+    inspected = min(uploads, MAX_INSPECTED_ROUNDS)
+    for upload in range(inspected):
         awake = settings.find_awake_twins(upload * settings.rounds_per_upload)
         replies += len(awake)
         calls += len(awake - before)
         before = awake
-    return replies, calls
+    scale = uploads / max(inspected, 1)
+    return round(scale * replies), round(scale * calls)
 
 
 def count_sent_values(federation: Federation, layout: ParameterLayout, round: int) -> int:

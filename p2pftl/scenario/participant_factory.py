@@ -39,6 +39,7 @@ from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.learning.privacy.settings import RELEASED_TEST
 from p2pftl.learning.result_cache import ResultCache
 from p2pftl.learning.tasks.interfaces import NETWORK_KEY, DataShape, TwinSetup
+from p2pftl.learning.transfer import count_plans
 from p2pftl.policies.attacks.attacker import Attacker
 from p2pftl.policies.attacks.interfaces import list_attackers, list_triggers
 from p2pftl.scanner.simulator.faults import affects_images
@@ -191,7 +192,7 @@ class ParticipantFactory:
         if self.own_classes or self.scenario.data.permuted_labels or not self.shards:
             return False
         transfer = extend_transfer(self.scenario.transfer, self.scenario.learner_extension)
-        plans = [transfer.plan(r, self.layout) for r in range(self.settings.rounds)]
+        plans = count_plans(transfer, self.settings.rounds, self.layout)
         return all(
             plan.phase.epochs == 0 or set(plan.phase.trained) <= set(plan.shared) for plan in plans
         )

@@ -27,6 +27,7 @@ from p2pftl.learning.privacy.settings import (
     count_steps,
     group_privacy_units,
 )
+from p2pftl.learning.transfer import count_plans
 from p2pftl.scenario.federation import Federation
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.simulated_network import SimulatedNetwork
@@ -79,19 +80,20 @@ def plan_privacy(
     """
     if scenario.privacy is None or not scenario.uses_dp_sgd:
         return {}
-    plans = [scenario.transfer.plan(round, layout) for round in range(scenario.rounds)]
+    plans = count_plans(scenario.transfer, scenario.rounds, layout)
     planned = {}
     for name, shard in shards.items():
         # A withdrawal changes neither noise nor sampling rate, so that the steps still add up.
         samples = len(shard.train) + shard.withdrawn
         training = scenario.for_twin(name).training
-        by_round = [count_steps(samples, training, plan) for plan in plans]
+        by_plan = [count_steps(samples, training, plan) for plan in plans]
         # Steps that a crash undoes have still spent privacy budget.
-        per_crash = scenario.checkpoint.every * max(by_round)
-        steps = sum(by_round) + per_crash * len(simulated_network.crashes(name))
+        per_crash = scenario.checkpoint.every * max(by_plan)
+        steps = int(math.sumprod(by_plan, plans.values()))
+        steps += per_crash * len(simulated_network.crashes(name))
         mechanism = _choose_mechanism(scenario.privacy, name, shard, training.batch, steps)
-        if not mechanism.steps_fit_budget(by_round[0]):
-            first = mechanism.compute_epsilon(by_round[0])
+        if not mechanism.steps_fit_budget(by_plan[0]):
+            first = mechanism.compute_epsilon(by_plan[0])
             problem = (
                 f"{name} would spend epsilon {first:.3g} in its first round, which exceeds the"
                 " budget, so it would never train"

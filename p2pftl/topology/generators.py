@@ -8,26 +8,29 @@ from __future__ import annotations
 
 import inspect
 import json
-import resource
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
 from difflib import get_close_matches
 from functools import cache, lru_cache, partial
 from typing import Any
 
 import networkx as nx
-import psutil
 
 from p2pftl.core import codes
 from p2pftl.core.errors import TopologyError, suggest_name
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.topology.conversion import sort_nodes
+from p2pftl.topology.generator_limits import limit_generator
 from p2pftl.topology.graph import check_graph_size
 
 MAX_DRAWS = 100
 """Number of draws of a random graph before it is rejected as disconnected."""
 
-MAX_BYTES = 1 << 30
+HOPELESS_COMPONENTS = 25
+"""Number of components of a random graph from which no further draw would be connected either.
+
+A generator that gives a connected graph once in MAX_DRAWS draws gives about 6 components.
+"""
+
 _MODULES = ("networkx.generators.", "networkx.algorithms.bipartite.generators")
 _OBJECT_PARAMETERS = {"create_using", "default", "backend", "backend_kwargs", "initial_graph"}
 
@@ -48,7 +51,7 @@ def draw_graph(
 ) -> nx.Graph[int]:
     """Call a generator, and number the sorted nodes of its graph from 0.
 
-    A random graph is drawn until it is connected. The last of the `draws` is returned in any case.
+    A random graph is drawn until it is connected. Without hope of that, the last one is returned.
 
     Args:
         make_seed: returns the seed for the number of a draw
@@ -68,7 +71,8 @@ def draw_graph(
             problem = f"{name} does not give one graph with at least one node"
             raise TopologyError(codes.IMPOSSIBLE_GRAPH, problem, fix="change generator or args")
         check_graph_size(len(graph), graph.number_of_edges())
-        if nx.is_strongly_connected(graph.to_directed(as_view=True)):
+        components = nx.number_strongly_connected_components(graph.to_directed(as_view=True))
+        if not 1 < components < HOPELESS_COMPONENTS:
             break
     numbers = {node: number for number, node in enumerate(sort_nodes(graph))}
     numbered: nx.Graph[int] = nx.relabel_nodes(graph, numbers)
@@ -93,37 +97,15 @@ def _draw_once(name: str, arguments: str, seed: int, draws: int) -> nx.Graph[int
     # Generators that use NumPy accept only seeds of 32 bits.
     make_seed = partial(derive_seed, seed, "topology", name, bits=32)
     try:
-        with _limit_memory():
+        with limit_generator(name):
             return draw_graph(name, json.loads(arguments), make_seed, draws)
     except TopologyError:
         raise
-    except MemoryError:
-        problem = f"the graph of {name} needs more than {MAX_BYTES >> 30} GB"
-        raise TopologyError(codes.GRAPH_TOO_LARGE, problem, fix="use a smaller graph") from None
     except Exception as error:  # networkx raises many kinds for unsuitable arguments
         reason = f"{type(error).__name__}: {error}"
         problem = f"the generator fails with {reason!a:.200}"
         fix = "see its arguments in the documentation of networkx"
         raise TopologyError(codes.IMPOSSIBLE_GRAPH, problem, fix=fix) from None
-
-
-@contextmanager
-def _limit_memory() -> Iterator[None]:
-    """Raise MemoryError within the block if the process grows by more than `MAX_BYTES`.
-
-    The arguments do not tell the size of a graph: `balanced_tree(10, 9)` has a billion nodes.
-    """
-    # Some generators import SciPy, whose BLAS reserves memory for each core when it is loaded.
-    import scipy.linalg  # noqa: F401
-
-    soft, hard = resource.getrlimit(resource.RLIMIT_AS)
-    with suppress(ValueError):  # a lower limit is in force, or the system lacks this one
-        limit = psutil.Process().memory_info().vms + MAX_BYTES
-        resource.setrlimit(resource.RLIMIT_AS, (limit, hard))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_AS, (soft, hard))
 
 
 def _needs_seed(name: str, arguments: Mapping[str, Any]) -> bool:

@@ -35,6 +35,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import TopologyError
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.topology.conversion import convert_graph, name_twins
+from p2pftl.topology.generator_limits import limit_nodes_and_time
 from p2pftl.topology.generators import MAX_DRAWS, draw_graph, draw_named_graph
 from p2pftl.topology.graph import (
     NO_GRAPH,
@@ -148,9 +149,10 @@ class Regular(TopologyPolicy):
         _check_regular("regular", "k", self.k, len(order))
         check_graph_size(len(order), len(order) * self.k / 2)
         fix = "use k of at least 3" if self.k < 3 else "use another seed or a larger k"
-        return _build_alias(
-            "regular", order, "random_regular_graph", seed, fix, d=self.k, n=len(order)
-        )
+        with limit_nodes_and_time("regular"):  # networkx hardly finds an almost complete one
+            return _build_alias(
+                "regular", order, "random_regular_graph", seed, fix, d=self.k, n=len(order)
+            )
 
 
 @dataclass(frozen=True)
@@ -178,7 +180,7 @@ class ErdosRenyi(TopologyPolicy):
         check_graph_size(n, self.p * n * (n - 1) / 2)
         fix = ""
         if n > 1:
-            fix = f"raise p: above ln(n)/n = {math.log(n) / n:.2f} most draws are connected"
+            fix = f"raise p: above ln(n)/n = {math.log(n) / n:.2g} most draws are connected"
         return _build_alias("erdos_renyi", order, "fast_gnp_random_graph", seed, fix, n=n, p=self.p)
 
 
@@ -337,6 +339,8 @@ class Epidemic(TopologyPolicy):
         order = resolve_twin_names(self.twins, self.names)
         _check_regular("epidemic", "s", self.s, len(order))
         check_graph_size(len(order), len(order) * self.s / 2)
+        with limit_nodes_and_time("epidemic"):  # as for `regular`; the other rounds are like it
+            _draw_epidemic_graph(order, self.s, seed, 0)
         return Topology(
             "epidemic",
             tuple(sorted(order)),
@@ -366,11 +370,11 @@ def _build_alias(
     """Build a topology from a generator whose arguments have been checked.
 
     Raises:
-        TopologyError: E204 if none of MAX_DRAWS graphs is connected
+        TopologyError: E204 if no drawn graph is connected
     """
     graph = draw_graph(generator, arguments, partial(derive_seed, seed, "topology", kind))
     if not nx.is_connected(graph):
-        problem = f"{kind}: none of {MAX_DRAWS} random graphs with {len(order)} twins was connected"
+        problem = f"{kind}: no random graph with {len(order)} twins was connected"
         raise TopologyError(codes.DISCONNECTED_GRAPH, problem, fix=fix)
     # The ring of one node is a self-loop.
     return build_static_topology(kind, order, ((a, b) for a, b in graph.edges if a != b))

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from p2pftl.core.errors import TopologyError
-from p2pftl.topology.topologies import Generated, Grid
+from p2pftl.topology import generator_limits
+from p2pftl.topology.topologies import Epidemic, Generated, Grid, Regular, TopologyPolicy
 
 
 def test_generator_with_tuples_as_nodes_equals_its_alias() -> None:
@@ -69,6 +70,8 @@ def test_other_functions_and_objects_are_refused_before_any_call(
     [
         ("balanced_tree", {"r": 10, "h": 9}, "E209"),
         ("path_graph", {"n": 10_001}, "E209"),
+        ("hypercube_graph", {"n": 40}, "E209 .* more than 10000 nodes"),
+        ("gnp_random_graph", {"n": 100_000, "p": 1e-9}, "E209 .* more than 10000 nodes"),
         ("wheel_graph", {}, "E205"),
         ("null_graph", {}, "E205"),
         ("nonisomorphic_trees", {"order": 4}, "E205"),
@@ -82,3 +85,22 @@ def test_huge_or_impossible_graph_gives_one_error(
     with pytest.raises(TopologyError, match=code):
         Generated(name, arguments).build(0)
     assert resource.getrlimit(resource.RLIMIT_AS) == limit
+
+
+@pytest.mark.parametrize(
+    "topology",
+    [
+        Generated("connected_watts_strogatz_graph", {"n": 99, "k": 0, "p": 0.1, "tries": 10**9}),
+        Regular(k=998, twins=1000),
+        Epidemic(s=998, twins=1000),
+    ],
+    ids=lambda topology: type(topology).__name__,
+)
+def test_generator_that_would_try_for_ever_is_stopped(
+    topology: TopologyPolicy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(generator_limits, "MAX_SECONDS", 0.1)
+        with pytest.raises(TopologyError, match=r"E209 .* not ready after"):
+            topology.build(0)
+    assert len(Regular(k=2, twins=3).build(0).names) == 3

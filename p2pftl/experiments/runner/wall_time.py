@@ -10,10 +10,11 @@ from statistics import fmean
 from typing import TYPE_CHECKING
 
 from p2pftl.core.events.learning import PANEL_TEST
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import find_feature_folder
-from p2pftl.scenario.cost import count_processed_images
+from p2pftl.scenario.cost import MAX_INSPECTED_ROUNDS, count_processed_images
 from p2pftl.scenario.plan import Plan
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ REPORT_COST = 2.0
 SECONDS_PER_MESSAGE = 0.003
 BYTES_PER_SECOND = 1e8
 RENDERED_PER_CORE = 4  # synthetic studies whose rendering is timed
+MAX_TWIN_ROUNDS = 100_000  # pairs of a twin and a round that are added up one by one
 
 
 def describe_wall_time(plan: Plan, source: Plan | None, cores: int, actor_seconds: float) -> str:
@@ -55,7 +57,8 @@ def extrapolate_to_full_run(
 ) -> dict[str, float]:
     """Estimate the seconds that a whole run spends on training, evaluation and other work.
 
-    `costs` holds each twin's measured costs by round. The result has the wall time of each part.
+    `costs` holds each twin's measured costs in the rounds of `choose_rounds`. The result has the
+    wall time of each part.
     """
     scenario = plan.scenario
     workers = plan.assign_worker_processes(cores).workers
@@ -97,6 +100,20 @@ def extrapolate_to_full_run(
     return parts | {"baselines": baselines}
 
 
+def choose_rounds(plan: Plan) -> dict[int, float]:
+    """Return the rounds that stand for the whole run, each with the number that it stands for.
+
+    They are sorted, and include the first and the last. A long run gets a random sample, because
+    even steps could coincide with the interval of the evaluations.
+    """
+    rounds = plan.scenario.rounds
+    count = min(MAX_INSPECTED_ROUNDS, max(1, MAX_TWIN_ROUNDS // len(plan.shards)))
+    if rounds <= count + 2:
+        return dict.fromkeys(range(rounds), 1.0)
+    drawn = make_generator(0, "wall time").choice(rounds - 2, count, replace=False) + 1
+    return {0: 1.0, **dict.fromkeys(sorted(drawn.tolist()), (rounds - 2) / count), rounds - 1: 1.0}
+
+
 def _sum_twin_seconds(
     plan: Plan, costs: Mapping[str, Sequence[RoundCosts]]
 ) -> tuple[dict[str, float], dict[str, float]]:
@@ -106,16 +123,16 @@ def _sum_twin_seconds(
     scenarios = {name: plan.scenario.for_twin(name) for name in plan.shards}
     left_out = plan.left_out_samples
     panel = [one for site in plan.settings.panel_sites for one in plan.shards[site].own_test]
-    for round in range(plan.scenario.rounds):
+    for index, (round, weight) in enumerate(choose_rounds(plan).items()):
         training_plan = plan.transfer.plan(round, plan.layout)
         for name, shard in plan.shards.items():
-            cost = costs[name][round]
+            cost = costs[name][index]
             if name not in plan.held_out_twins and plan.settings.takes_part(name, round):
                 own = scenarios[name]
                 images = samples_seen(own.training, training_plan, len(shard.train))
                 if own.public_predictions:
                     images = count_processed_images(own, training_plan, len(shard.train))
-                training[name] += cost.training.predict_seconds(images)
+                training[name] += weight * cost.training.predict_seconds(images)
             sets: dict[str, list[Sized]] = {
                 "validation": [shard.validation],
                 "test": [shard.test, left_out],
@@ -123,7 +140,7 @@ def _sum_twin_seconds(
             }
             for split in plan.settings.list_scored_splits(name, round):
                 sizes = map(len, filter(None, sets[split]))
-                evaluation[name] += sum(map(cost.evaluation.predict_seconds, sizes))
+                evaluation[name] += weight * sum(map(cost.evaluation.predict_seconds, sizes))
     return training, evaluation
 
 
@@ -136,13 +153,13 @@ def _estimate_stage(plan: Plan, cores: int) -> dict[str, float]:
 
 
 def _measure_rounds(plan: Plan) -> list[RoundCosts]:
-    """Return each round's costs. The first is timed, and the last if it trains other layers."""
+    """Return the costs of the chosen rounds. The first is timed, and the last if it differs."""
     from p2pftl.experiments.runner.timing_trial import TimingTrial  # imports torch
 
     trial = TimingTrial(plan)
-    phases = [plan.transfer.plan(round, plan.layout).phase for round in range(plan.scenario.rounds)]
+    phases = [plan.transfer.plan(round, plan.layout).phase for round in choose_rounds(plan)]
     first = trial.measure_round(0)
-    last = first if phases[-1] == phases[0] else trial.measure_round(len(phases) - 1)
+    last = first if phases[-1] == phases[0] else trial.measure_round(plan.scenario.rounds - 1)
     return [first if phase == phases[0] else last for phase in phases]
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from p2pftl.experiments.runner.preview import advise_on_threads
 from p2pftl.experiments.runner.timing_trial import LinearTimeModel, RoundCosts, TimingTrial
-from p2pftl.experiments.runner.wall_time import extrapolate_to_full_run
+from p2pftl.experiments.runner.wall_time import choose_rounds, extrapolate_to_full_run
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.support.scenario.scenario_files import write
@@ -33,6 +33,19 @@ def test_run_time_estimate_accounts_for_steps_evaluations_baseline_and_cores(
     assert parts["training"] == 5 * 3 * twins_per_core
     assert parts["evaluation"] == 2 * 2 * 10 * twins_per_core  # two splits, in rounds 4 and 5
     assert parts["baselines"] == parts["training"] + parts["evaluation"]
+
+
+def test_million_rounds_are_estimated_from_a_sample(tmp_path: Path) -> None:
+    settings = {"training": {"steps": 3, "batch": 1}, "evaluate": {"every": 4}}
+    plan = compile_plan(load_scenario(write(tmp_path, rounds=10**6, **settings), []))
+    rounds = choose_rounds(plan)
+    assert len(rounds) < 2000
+    costs = [RoundCosts(LinearTimeModel(0.0, 1.0), LinearTimeModel(10.0, 0.0), 0.0)] * len(rounds)
+    parts = extrapolate_to_full_run(plan, dict.fromkeys(plan.shards, costs), 1)
+    twins = len(plan.shards)
+    assert parts["training"] == pytest.approx(10**6 * 3 * twins)
+    # The share of every fourth round in a sample of 1,000 has a relative error of 5.5 %.
+    assert parts["evaluation"] == pytest.approx(10**6 / 4 * 2 * 10 * twins, rel=0.2)
 
 
 @pytest.mark.parametrize(
