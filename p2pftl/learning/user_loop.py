@@ -156,7 +156,7 @@ def _copy_network(
     """Return a copy of the module in which only the tensors `trained` can change."""
     model.load(vector, keep=not trained)
     model.set_trainable(trained)
-    network = copy_module(model.module)
+    network = copy_module(model.module, map(model.module.get_buffer, model.statistics))
     model.freeze()
     model.number_types.restore(network, remainders)
     # After `network.train()`, a frozen BatchNorm would use the statistics of each batch.

@@ -219,6 +219,10 @@ class ParticipantFactory:
             write_preview(cohorts["train"], self.previews / f"{name}.png")
         ledger = self.open_ledger(name) if self.open_ledger else SimulatedLedger()
         task = self.build_task(name, cohorts, ledger)
+        if name not in self.scenario.own_models and task.layout.digest != self.layout.digest:
+            problem = f"the network of {name} has other tensors, or another order, than was planned"
+            fix = "build the same network in every call, and use its layers in the same order"
+            raise ScenarioError(codes.USER_CODE_FAILED, problem, where="model", fix=fix)
         return Twin(
             name,
             task,

@@ -89,7 +89,8 @@ class StandInGpu(TorchFunctionMode):
         convolutions: how many were computed on this device
         waits: how often the host has waited for this device: to read from it, or to copy to it
             from memory that is not pinned
-        uploads, downloads: the bytes of each copy to this device, and from it
+        uploads, downloads: the bytes of each copy to this device, and from it. Uploads of indices
+            and labels are left out.
     """
 
     def __init__(self, fault: str = "") -> None:
@@ -161,7 +162,8 @@ class StandInGpu(TorchFunctionMode):
             self.downloads.append(target.nbytes)
             self.waits += 1
         elif is_on_gpu(target) and not was_on_gpu:
-            self.uploads.append(target.nbytes)
+            if target.dtype != torch.int64:
+                self.uploads.append(target.nbytes)
             storage = source.untyped_storage() if isinstance(source, Tensor) else None
             self.waits += not (options.get("non_blocking") and hasattr(storage, "is_locked"))
 

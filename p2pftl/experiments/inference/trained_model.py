@@ -31,6 +31,7 @@ from p2pftl.experiments.inference.card_checks import (
 from p2pftl.experiments.runner.code_identity import list_changed_modules
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PUBLIC_MODEL_FILE
 from p2pftl.learning.config import CustomModelSpec, Device, DeviceChoice
+from p2pftl.learning.math_settings import FULL_FLOAT32, use_math
 from p2pftl.learning.networks.model_file import read_card, read_model_file
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.probes import (
@@ -72,14 +73,16 @@ class TrainedModel:
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Run the network on `device` for a batch, and return the outputs on the batch's device."""
-        outputs: Tensor = self._device_network(inputs.to(self.device))
+        # Full precision, so that a prediction does not depend on the device.
+        with use_math(FULL_FLOAT32):
+            outputs: Tensor = self._device_network(inputs.to(self.device))
         return outputs.to(inputs.device)
 
     @cached_property
     def _device_network(self) -> nn.Module:
         if self.device == "cpu":
             return self.network
-        prepare_torch()  # turns off TensorFloat-32, as in training
+        prepare_torch()
         return self._build_network().to_module().to(self.device)
 
     @cached_property

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from types import FunctionType, MethodType
@@ -17,9 +17,13 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.plugins.fingerprints import is_library
 
 
-def copy_module(module: nn.Module) -> nn.Module:
-    """Return a deep copy of a module, also of one that `copy.deepcopy` refuses."""
-    copies: dict[int, object] = {}
+def copy_module(module: nn.Module, views: Iterable[Tensor] = ()) -> nn.Module:
+    """Return a deep copy of a module, also of one that `copy.deepcopy` refuses.
+
+    Args:
+        views: buffers that are parts of a larger tensor, which would else be copied whole
+    """
+    copies: dict[int, object] = {id(view): view.clone() for view in views}
     for layer in module.modules():
         for member in vars(layer).values():
             # Each module has a dozen empty tables of hooks, which would take most of the time.

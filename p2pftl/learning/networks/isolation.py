@@ -70,7 +70,9 @@ def _save_state(value: Any, undo: ExitStack) -> list[Any]:
 
 
 def _restore_tensor(tensor: Tensor, storage: Tensor, saved: Tensor) -> None:
-    if storage.layout != torch.strided or not storage.equal(saved):
+    # Read-only or expanded memory cannot be written to, but a comparison would wait for a GPU.
+    is_writable = storage.layout != torch.strided or (storage.is_cuda and all(storage.stride()))
+    if is_writable or not storage.equal(saved):
         storage.copy_(saved)
     tensor.data = storage
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copyreg
 import os
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from importlib import import_module
 from types import ModuleType
 
 from ray import cloudpickle
@@ -34,6 +36,10 @@ def send_user_code_by_value() -> Iterator[None]:
         for module in modules:
             cloudpickle.register_pickle_by_value(module)  # type: ignore[no-untyped-call]
             registered.callback(cloudpickle.unregister_pickle_by_value, module)
+        # A function that sets `torch.backends.cudnn.benchmark` refers to such a module.
+        for kind in _list_backend_types():
+            copyreg.pickle(kind, lambda module: (import_module, (module.__name__,)))
+            registered.callback(copyreg.dispatch_table.pop, kind)
         for given in objects:
             _check_serialisable(given)
         yield
@@ -64,6 +70,12 @@ def _list_user_modules() -> list[ModuleType]:
         if isinstance(module, ModuleType) and module.__name__ == name
         if (vars(module).get("__file__") or ".py").endswith(".py")
     ]
+
+
+def _list_backend_types() -> set[type]:
+    """List the classes of torch's modules for settings, which cloudpickle takes for no modules."""
+    modules = [one for name, one in list(sys.modules.items()) if name.startswith("torch.backends")]
+    return {*map(type, modules)} - {ModuleType, *copyreg.dispatch_table}
 
 
 def _check_serialisable(given: GivenObject) -> None:

@@ -22,6 +22,7 @@ from p2pftl.learning.tasks.network_task import NetworkTask
 from p2pftl.learning.tasks.segmentation.patches import PatchTargets
 from p2pftl.learning.transfer import Full
 from tests.support.learning.classifiers import uncached
+from tests.support.stand_in_gpu import GPU, use_stand_in_gpu
 
 
 @dataclass(frozen=True)
@@ -90,17 +91,18 @@ def test_model_returns_to_eval_mode_after_training_diverges() -> None:
     assert task.score(start + 1, "test", CurrentData(), 0) == before
 
 
+@use_stand_in_gpu()
 def test_batch_targets_are_moved_to_network_device() -> None:
     network = Brightness().build_inference_network(DataShape(("a", "b"), 32), 0)
-    network.device = torch.device("meta")
+    network.device = GPU
     objective = NetworkObjective(
         uncached(network), Brightness(), make_images(4), TrainingConfig(), (1, "ct-01", 0)
     )
     targets = objective.make_batch(np.arange(2), 0).targets
-    assert targets.device.type == "meta"
+    assert targets.device == GPU
     masks = PatchTargets(torch.zeros(1, 8), torch.ones(1, 2))
     moved = move_tensors({"masks": [masks, "heart"]}, network.device)["masks"]
-    assert (moved[0].contoured.device.type, moved[1]) == ("meta", "heart")
+    assert (moved[0].contoured.device, moved[1]) == (GPU, "heart")
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,7 @@ from typer.testing import CliRunner
 import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.learning import device_memory
 from p2pftl.learning.config import ComputeSettings
 from p2pftl.learning.networks.device import choose_device, explain_cpu_fallback
 from p2pftl.learning.networks.precision import choose_precision
@@ -268,6 +269,7 @@ PREFETCHED = {
 def test_gpu_reads_next_batch_in_another_thread_without_changing_the_result(
     folder: Path, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
+    monkeypatch.setattr(device_memory, "MAX_SHARE", 0)  # images on the GPU need no reading
     threads = []
     make_generator = network_objective.make_generator
     get_targets = NetworkPolicy.get_targets
