@@ -25,12 +25,12 @@ from typing import Any
 
 import torch
 
-from benchmarks.gpu.workloads import WORKLOADS, Job
+from benchmarks.gpu.workloads import WORKLOADS, Executor, Job
 from benchmarks.peers.__main__ import confine_peer, prepare_environment
 from benchmarks.results import ROOT, environment, print_medians, save
 from benchmarks.watch import watch
 
-CONTENDERS = {
+CONTENDERS: dict[str, tuple[str, Executor]] = {
     "plain": ("plain", "local"),
     "pfl": ("pfl", "local"),
     "flower": ("flower", "local"),
@@ -64,8 +64,8 @@ def measure(contender: str, job: Job, environments: Path) -> dict[str, float]:
         python = find_python(module, environments)
         command = [python, "-m", f"benchmarks.gpu.{module}", argument]
         seen = watch(command, folder=Path(home), every=5.0, **variables)
-        rows = sorted(tuple(map(float, line.split())) for line in marks.read_text().splitlines())
-    firsts = sorted(dict(reversed(rows)).values())  # type: ignore[arg-type]
+        rows = [line.split() for line in marks.read_text().splitlines()]
+    firsts = sorted(min(float(wall) for own, wall in rows if own == one) for one in dict(rows))
     rounds = [later - earlier for earlier, later in pairwise(firsts[1:])]
     return {"round_s": statistics.median(rounds), "run_s": seen.ended - seen.started}
 

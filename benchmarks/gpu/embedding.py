@@ -39,7 +39,7 @@ def time_plain_loop(cohort: Cohort, device: DeviceChoice, math: MathSettings) ->
     images = torch.from_numpy(cohort.pixels[:, None]).to(device)
 
     def embed(images: torch.Tensor) -> None:
-        parts = images.split(BATCH)
+        parts = torch.split(images, BATCH)
         torch.cat([network((part / 255).expand(-1, 3, -1, -1)) for part in parts]).cpu()
 
     with use_math(math):

@@ -7,13 +7,14 @@ import sys
 import time
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import torchvision
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
+Executor = Literal["local", "ray"]
 BATCH = 32
 LR = 0.01
 POOL = 1024  # images from which all items are made
@@ -110,7 +111,7 @@ class Job:
     rounds: int
     device: str
     marks: str = ""
-    executor: str = "local"
+    executor: Executor = "local"
     clients: int = 8
 
     @property

@@ -107,5 +107,6 @@ def _has_stored_pixels(cohort: Cohort) -> bool:
 
 def _has_fixed_items(cohort: Cohort) -> bool:
     """Return whether each item of a user's dataset is the same at any time and in any batch."""
-    is_dataset = isinstance(cohort, DatasetCohort)
-    return is_dataset and not cohort.is_random and cohort.collate_fn is default_collate
+    if not isinstance(cohort, DatasetCohort):
+        return False
+    return not cohort.is_random and cohort.collate_fn is default_collate

@@ -45,7 +45,7 @@ from p2pftl.learning.algorithms.hooks import TrainingHooks
 from p2pftl.learning.batching import count_batches, iterate_batches
 from p2pftl.learning.cached_backbone import count_frozen_groups
 from p2pftl.learning.config import TrainingConfig
-from p2pftl.learning.device_memory import upload
+from p2pftl.learning.device_memory import CPU, upload
 from p2pftl.learning.interfaces import Batch, TrainingDiverged
 from p2pftl.learning.math_settings import use_math
 from p2pftl.learning.networks.flat_module import FlatModule, FunctionalCallWrapper
@@ -82,7 +82,7 @@ class NoiseSource:
         """Draw `count` uniform random numbers from the open interval (0, 1)."""
         return (self.draw_integers(count).astype(np.float64) + 0.5) / 2.0**52
 
-    def draw_normal(self, count: int, device: torch.device | str = "cpu") -> Tensor:
+    def draw_normal(self, count: int, device: torch.device = CPU) -> Tensor:
         """Return [count] standard normal numbers, float64. The host draws only their bits."""
         integers = upload(self.draw_integers(count).view(np.int64), device)
         normal: Tensor = torch.special.ndtri((integers.double() + 0.5) / 2.0**52)
