@@ -39,6 +39,11 @@ class FakeArchive:
         withheld: SOPInstanceUIDs that it lists and does not send
         authorization: header that DICOMweb demands
         page: most matches in one reply, of which only DICOMweb gives a warning
+        statuses: for the next retrievals, each of which sends the images that are not withheld
+        rejections: result, source and reason with which it rejects the next associations
+        accepted: text that the header Accept of a retrieval must contain
+        counts_instances: whether it lists the number of a series' images
+        ending: the last bytes of a multipart reply
         asked, retrieved: the values of all queries, and the UIDs of the series that it has sent
     """
 
@@ -48,6 +53,11 @@ class FakeArchive:
     authorization: str | None = None
     page: int = 100
     ignores_offset: bool = False
+    statuses: list[int] = field(default_factory=list)
+    rejections: list[tuple[int, int, int]] = field(default_factory=list)
+    accepted: str = ""
+    counts_instances: bool = True
+    ending: bytes = b"--end--"
     asked: list[str] = field(default_factory=list)
     retrieved: list[str] = field(default_factory=list)
 
@@ -57,7 +67,8 @@ class FakeArchive:
             if fnmatchcase(images[0].get(keyword).upper(), value.upper()):
                 match = Dataset()
                 match.update({name: images[0].get(name, "") for name in _RETURNED[level]})
-                match.NumberOfSeriesRelatedInstances = len(images)
+                if self.counts_instances:
+                    match.NumberOfSeriesRelatedInstances = len(images)
                 studies = [other[0].StudyInstanceUID for other in self.series]
                 match.NumberOfStudyRelatedSeries = studies.count(images[0].StudyInstanceUID)
                 yield match
@@ -83,13 +94,20 @@ def serve_dimse(archive: FakeArchive) -> Iterator[str]:
         yield archive.node_port and "127.0.0.1", archive.node_port
         images = archive.retrieve(event.identifier.SeriesInstanceUID)
         yield len(images)
+        if archive.statuses:
+            yield archive.statuses.pop(0), None
         yield from ((0xFF00, data) for data in images)
+
+    def answer_request(event: Any) -> None:
+        if archive.rejections:
+            event.assoc.acse.send_reject(*archive.rejections.pop(0))
+            event.assoc.kill()
 
     entity, evt = pynetdicom.AE(CALLER), pynetdicom.evt
     entity.add_supported_context(FIND)
     entity.add_supported_context(MOVE)
     entity.add_requested_context(CTImageStorage, ExplicitVRLittleEndian)
-    handlers = [(evt.EVT_C_FIND, find), (evt.EVT_C_MOVE, move)]
+    handlers = [(evt.EVT_C_FIND, find), (evt.EVT_C_MOVE, move), (evt.EVT_REQUESTED, answer_request)]
     server = entity.start_server(("127.0.0.1", 0), block=False, evt_handlers=handlers)
     try:
         yield f"{CALLER}@127.0.0.1:{server.server_address[1]}"
@@ -108,8 +126,12 @@ def serve_web(archive: FakeArchive) -> Iterator[str]:
             url = urlsplit(self.path)
             path = url.path.split("/")[2:]
             if len(path) == 3:
+                if archive.accepted not in self.headers["Accept"]:
+                    return self.send_error(406)
+                status = archive.statuses.pop(0) if archive.statuses else 200
                 parts = (b"--end\r\n\r\n%b\r\n" % encode(d) for d in archive.retrieve(path[2]))
-                return self.reply("multipart/related; boundary=end", b"".join(parts) + b"--end--")
+                body = b"".join(parts) + archive.ending
+                return self.reply("multipart/related; boundary=end", body, status=status)
             query = dict(parse_qsl(url.query))
             offset = int(query.pop("offset", 0))
             if path:
@@ -121,8 +143,10 @@ def serve_web(archive: FakeArchive) -> Iterator[str]:
             text = json.dumps([match.to_json_dict() for match in left[: archive.page]])
             return self.reply("application/dicom+json", text.encode(), len(left) - archive.page)
 
-        def reply(self, kind: str, body: bytes, more: int = 0) -> None:
-            self.send_response(200)
+        def reply(self, kind: str, body: bytes, more: int = 0, status: int = 200) -> None:
+            self.send_response(status)
+            if status == 429:
+                self.send_header("Retry-After", "77")
             if more > 0:
                 self.send_header("Warning", f"299 pacs: There are {more} additional results")
             self.send_header("Content-Type", kind)

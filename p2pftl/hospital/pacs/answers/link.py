@@ -20,11 +20,24 @@ from p2pftl.hospital.pacs.settings import DicomTls, PacsSettings, parse_dicom_ad
 
 if TYPE_CHECKING:
     from pynetdicom.association import Association
+    from pynetdicom.pdu import A_ASSOCIATE_RJ
 
 CONNECT_TIMEOUT_S = 10.0
 REPLY_TIMEOUT_S = 60.0
 MAX_REPLY_BYTES = 2**20  # a reply holds a status, or a few attributes of one match
 ANSWER_CLASSES = {"SR": ComprehensiveSRStorage, "SEG": SegmentationStorage}
+# PS3.8 table 9-21
+_TRANSIENT = 2  # result
+_PRESENTATION_PROVIDER = 3  # source, whose reasons are congestion and a local limit
+_WRONG_TITLES = {(1, 3), (1, 7)}  # source and reason
+
+
+class PacsBusy(UsageError):
+    """The PACS rejects associations for now."""
+
+
+class PacsUnreachable(UsageError):
+    """The PACS does not answer a request for an association."""
 
 
 class _ClosingTlsSocket(ssl.SSLSocket):
@@ -64,7 +77,7 @@ class PacsLink:
             # `trusted` may be the PACS's own certificate, without the authority that signed it
             self._context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         self._association: Association | None = None
-        self._is_rejected = False
+        self._rejection: A_ASSOCIATE_RJ | None = None
 
     @classmethod
     def for_result_destination(cls, settings: PacsSettings) -> PacsLink:
@@ -80,15 +93,18 @@ class PacsLink:
         If the PACS accepts none of the proposed SOP classes, the association is not established.
 
         Raises:
-            UsageError: E646 if the PACS cannot be reached or rejects this node
+            UsageError: E646 if the PACS rejects this node, also as `PacsBusy` or `PacsUnreachable`
         """
         with ExitStack() as stack:
             try:
                 association = self._request(stack)
             except OSError, UnicodeError:
-                raise self.make_error("cannot be reached", "check the PACS's host name") from None
+                fix = "check the PACS's host name"
+                raise self.make_error("cannot be reached", fix, PacsUnreachable) from None
             stack.callback(association.release)
-            if self._is_rejected:
+            if self._rejection and _is_temporary(self._rejection):
+                raise self.make_error("is busy", "try again later", PacsBusy)
+            if self._rejection:
                 fix = (
                     f"let the PACS accept the AE title {self._title}, and check the PACS's own"
                     " AE title in site.yaml"
@@ -98,7 +114,7 @@ class PacsLink:
                 fix = "check the PACS's address"
                 if self._context:
                     fix += " and the certificates"
-                raise self.make_error("cannot be reached", fix)
+                raise self.make_error("cannot be reached", fix, PacsUnreachable)
             yield association
 
     def shut_down_connection(self) -> None:
@@ -108,9 +124,11 @@ class PacsLink:
             with suppress(OSError):
                 socket.socket.shutdown(connection, socket.SHUT_RDWR)  # below TLS, which is in use
 
-    def make_error(self, problem: str, fix: str = "") -> UsageError:
+    def make_error(
+        self, problem: str, fix: str = "", kind: type[UsageError] = UsageError
+    ) -> UsageError:
         """Create an E646 error whose message is the PACS's address followed by `problem`."""
-        return UsageError(codes.SITE_CHECK_FAILED, f"{self.name} {problem}", fix=fix)
+        return kind(codes.SITE_CHECK_FAILED, f"{self.name} {problem}", fix=fix)
 
     def _request(self, stack: ExitStack) -> Association:
         """Request an association, and register its socket with `stack` for closing."""
@@ -131,9 +149,10 @@ class PacsLink:
 
         def record_rejection(event: Any) -> None:
             # pynetdicom mistakes a very early rejection for a failure to connect.
-            self._is_rejected |= isinstance(event.pdu, A_ASSOCIATE_RJ)
+            if isinstance(event.pdu, A_ASSOCIATE_RJ):
+                self._rejection = event.pdu
 
-        self._is_rejected = False
+        self._rejection = None
         logger = logging.getLogger("pynetdicom")  # silenced: its log lines contain patient data
         logger.propagate = False
         logger.handlers = [logging.NullHandler()]
@@ -155,6 +174,13 @@ class PacsLink:
                 (evt.EVT_PDU_RECV, record_rejection),
             ],
         )
+
+
+def _is_temporary(rejection: A_ASSOCIATE_RJ) -> bool:
+    """Go by the reason where it is clear, because some archives always give the same result."""
+    if (rejection.source, rejection.reason_diagnostic) in _WRONG_TITLES:
+        return False
+    return rejection.result == _TRANSIENT or rejection.source == _PRESENTATION_PROVIDER
 
 
 def list_accepted_sop_classes(association: Association) -> set[str]:

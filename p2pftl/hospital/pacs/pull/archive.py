@@ -1,4 +1,8 @@
-"""Define a protocol-independent interface for querying and fetching from a DICOM archive."""
+"""Define a protocol-independent interface for querying and fetching from a DICOM archive.
+
+Each reply is whole, partial (`ReplyIncomplete`), a temporary refusal (`ArchiveBusy`) or a permanent
+one (`RequestFailed` for one request, E646 for all).
+"""
 
 from __future__ import annotations
 
@@ -35,8 +39,24 @@ _SERIES_FIELDS = (
 class RequestFailed(Exception):
     """A single archive request failed, but others may succeed.
 
-    The message holds no patient data.
+    The message holds no patient data. Unless a subclass says otherwise, a repeat would fail too.
     """
+
+
+class ReplyIncomplete(RequestFailed):
+    """The archive has sent only a part of what it holds, or has broken off."""
+
+
+class ArchiveBusy(RequestFailed):
+    """The archive cannot answer now, but may later.
+
+    Attributes:
+        seconds: how long the archive asks to wait, 0 if it does not say
+    """
+
+    def __init__(self, problem: str, seconds: float = 0.0) -> None:
+        super().__init__(problem)
+        self.seconds = seconds
 
 
 @dataclass(frozen=True, repr=False)

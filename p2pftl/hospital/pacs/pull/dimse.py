@@ -15,15 +15,19 @@ from p2pftl.core.errors import UsageError
 from p2pftl.hospital.pacs.answers.link import (
     CONNECT_TIMEOUT_S,
     REPLY_TIMEOUT_S,
+    PacsBusy,
     PacsLink,
+    PacsUnreachable,
     list_accepted_sop_classes,
 )
 from p2pftl.hospital.pacs.pull.archive import (
     MAX_MATCHES,
     PATIENCE_S,
+    ArchiveBusy,
     FoundSeries,
     Level,
     Match,
+    ReplyIncomplete,
     RequestFailed,
 )
 from p2pftl.hospital.pacs.receiver.receive import SUCCESS
@@ -43,6 +47,9 @@ PAUSE_S = 0.005  # before a request, which makes the loss that `_find` describes
 _PENDING = (0xFF00, 0xFF01)
 _WARNING = 0xB000
 _UNKNOWN_DESTINATION = 0xA801
+_NO_SUBOPERATIONS = 0xA702  # for lack of resources, or because each has failed
+_OUT_OF_RESOURCES = {0x0213, *range(0xA700, 0xA800)}
+_REFUSED = {0x0122, 0x0124, 0xA900}  # SOP class, authorisation, identifier
 _ANY_ADDRESS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
@@ -81,9 +88,9 @@ class DimseArchive:
         if status == _UNKNOWN_DESTINATION:
             fix = f"register {title} in the archive, with the address of pacs.listen"
             raise self._link.make_error("does not know this node as a destination", fix)
-        if status not in (SUCCESS, _WARNING) or last.get("NumberOfFailedSuboperations"):
+        if not _is_move_whole(last):
             self._check_receiver()
-            raise RequestFailed(
+            raise _classify_failure(last)(
                 f"C-MOVE: {_describe_status(last)}; if no image arrives, check that the archive"
                 f" reaches {title} at pacs.listen, and is in pacs.callers"
             )
@@ -103,9 +110,7 @@ class DimseArchive:
             or time.monotonic() - self._used > IDLE_S
         ):
             self.close()
-            self._association = association = self._stack.enter_context(
-                self._link.open_association()
-            )
+            self._association = association = self._open_association()
         assert association is not None
         if not {FIND, MOVE} <= list_accepted_sop_classes(association):
             fix = f"let {self._settings.title} query and retrieve by the study root model"
@@ -117,9 +122,17 @@ class DimseArchive:
         except BaseException as error:
             association.abort()  # a release would wait for the end of the request
             if isinstance(error, RuntimeError):
-                raise RequestFailed("the connection to the archive ended unexpectedly") from None
+                raise ReplyIncomplete("the connection to the archive ended unexpectedly") from None
             raise
         self._used = time.monotonic()
+
+    def _open_association(self) -> Association:
+        try:
+            return self._stack.enter_context(self._link.open_association())
+        except (PacsBusy, PacsUnreachable) as error:
+            if isinstance(error, PacsUnreachable) and not self._used:  # the address may be wrong
+                raise
+            raise ArchiveBusy(error.problem) from None
 
     def _check_receiver(self) -> None:
         """Raise E646 if the node's DICOM receiver is down, since every retrieval would fail."""
@@ -157,7 +170,7 @@ def _find(association: Association, request: Dataset) -> list[Dataset] | None:
             association.abort()  # so that the next attempt does not use the ended connection
             return None
         elif reply.get("Status") != SUCCESS:
-            raise RequestFailed(f"C-FIND: {_describe_status(reply)}")
+            raise _classify_failure(reply)(f"C-FIND: {_describe_status(reply)}")
         if len(found) > MAX_MATCHES:
             association.abort()
             return found
@@ -173,6 +186,22 @@ def _make_request(level: Level, **keys: str) -> Dataset:
     for keyword, value in keys.items():
         setattr(request, keyword, value)
     return request
+
+
+def _is_move_whole(reply: Dataset) -> bool:
+    if reply.get("NumberOfFailedSuboperations"):
+        return False
+    if reply.get("Status") == _WARNING:  # stands for failures too, whose count may be missing
+        return bool(reply.get("NumberOfWarningSuboperations"))
+    return bool(reply.get("Status") == SUCCESS)
+
+
+def _classify_failure(reply: Dataset) -> type[RequestFailed]:
+    status = reply.get("Status")
+    if status in _REFUSED:
+        return RequestFailed
+    has_tried_all = status == _NO_SUBOPERATIONS and reply.get("NumberOfFailedSuboperations")
+    return ArchiveBusy if status in _OUT_OF_RESOURCES and not has_tried_all else ReplyIncomplete
 
 
 def _describe_status(reply: Dataset) -> str:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.patient_ids import is_placeholder_id
@@ -17,8 +18,10 @@ from p2pftl.hospital.pacs.intake.completion import FINAL_STATES
 from p2pftl.hospital.pacs.intake.rules import save_intake_rules
 from p2pftl.hospital.pacs.pull.archive import (
     Archive,
+    ArchiveBusy,
     FoundSeries,
     Match,
+    ReplyIncomplete,
     RequestFailed,
     find_series,
     find_studies,
@@ -27,10 +30,10 @@ from p2pftl.hospital.pacs.pull.archive import (
 from p2pftl.hospital.pacs.pull.cohort import CohortTableRow
 from p2pftl.hospital.pacs.pull.dimse import DimseArchive
 from p2pftl.hospital.pacs.pull.feeder import InboxFeeder
+from p2pftl.hospital.pacs.pull.retries import Retries
 from p2pftl.hospital.pacs.settings import PacsSettings
 from p2pftl.hospital.pacs.store import NoticeCallback, StudyStore
 
-ATTEMPTS = 2  # for each series in one pull
 MASK_MODALITIES = ("SEG", "RTSTRUCT")
 
 # Why a cohort row yields no or incomplete training data -> text for the operator.
@@ -41,6 +44,7 @@ PROBLEMS = {
     "other_patient": "not fetched: the patient or order in this line differs from the archive's",
     "withdrawn": "the patient is withdrawn",
     "query": "the query failed",
+    "busy": "the archive was busy or offline; pull again later",
     "unlisted": "the archive lists only some of the series; raise its limit on query results",
     "transfer": "the transfer failed, or images were refused",
     "gaps": "slices are missing",
@@ -70,6 +74,9 @@ class StudyPuller:
     fetched: int = 0
     _next_start: float = 0.0
     _said: set[str] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self._retries = Retries(self._warn)
 
     def pull(
         self, cohort: Sequence[CohortTableRow], show_progress: Callable[[int], None]
@@ -119,7 +126,7 @@ class StudyPuller:
         if not line.is_exact_identifier:
             return "invalid", []
         try:
-            found = find_studies(archive, line)
+            found = self._retries.send(partial(find_studies, archive, line))
             studies = [study for study in found if line.agrees_with(study)]
             if found and not studies:
                 return "other_patient", []
@@ -128,21 +135,23 @@ class StudyPuller:
             studies = [study for study in found if study["StudyInstanceUID"] in uids]
             if problem := self._check_studies(studies):
                 return problem, []
-            listed = [find_series(archive, study["StudyInstanceUID"]) for study in studies]
+            listed = [
+                self._retries.send(partial(find_series, archive, study["StudyInstanceUID"]))
+                for study in studies
+            ]
         except RequestFailed as failure:
-            self._warn(failure)
-            return "query", []
+            return "busy" if isinstance(failure, ArchiveBusy) else "query", []
         problem = "" if all(map(is_listing_complete, studies, listed, strict=True)) else "unlisted"
         wanted = [self._choose_series(series) for series in listed]
         if not any(wanted):
             return problem or "unselected", []
-        are_whole = [
+        failures = [
             self._pull_study(archive, study, series, line.cells)
             for study, series in zip(studies, wanted, strict=True)
             if series
         ]
         keys = [self.store.pseudonymize_uid(study["StudyInstanceUID"]) for study in studies]
-        return problem if all(are_whole) else "transfer", keys
+        return next(filter(None, failures), problem), keys
 
     def _check_studies(self, studies: Sequence[Match]) -> str:
         patients = {
@@ -176,21 +185,21 @@ class StudyPuller:
 
     def _pull_study(
         self, archive: Archive, study: Match, wanted: Sequence[FoundSeries], cells: str | None
-    ) -> bool:
-        """Fetch a study's missing series, and return whether every transfer succeeded."""
+    ) -> str:
+        """Fetch a study's missing series, and return the first problem, or "" if there is none."""
         missing = [series for series in wanted if not self._is_already_fetched(series)]
         if missing:
             time.sleep(max(self._next_start - time.monotonic(), 0.0))
             self._next_start = time.monotonic() + 60 / self.rate
         with self.store.transaction():
             if self._is_withdrawn(study):  # withdrawn since the query
-                return False
+                return "withdrawn"
             self._record_study(study, cells)
             for series in missing:
                 self._announce(series)
         self.fetched += bool(missing)
-        are_whole = [self._fetch(archive, series) for series in missing]
-        return all(are_whole)
+        problems = [self._fetch(archive, series) for series in missing]
+        return next(filter(None, problems), "")
 
     def _is_already_fetched(self, series: FoundSeries) -> bool:
         store = self.store
@@ -241,8 +250,13 @@ class StudyPuller:
             twin=self.twin,
         )
 
-    def _fetch(self, archive: Archive, series: FoundSeries) -> bool:
-        is_whole = any(self._try_to_fetch(archive, series) for _ in range(ATTEMPTS))
+    def _fetch(self, archive: Archive, series: FoundSeries) -> str:
+        problem = ""
+        try:
+            self._retries.send(partial(self._retrieve, archive, series))
+        except RequestFailed as failure:
+            problem = "busy" if isinstance(failure, ArchiveBusy) else "transfer"
+        is_whole = not problem
         store = self.store
         key = self.store.pseudonymize_uid(series.uid)
         with store.transaction():
@@ -252,18 +266,13 @@ class StudyPuller:
             store.query(
                 "UPDATE series SET state = 'open' WHERE key = ? AND state = 'incomplete'", key
             )
-        return is_whole
+        return problem
 
-    def _try_to_fetch(self, archive: Archive, series: FoundSeries) -> bool:
+    def _retrieve(self, archive: Archive, series: FoundSeries) -> None:
         self.feeder.wait_for_inbox_space()
-        try:
-            objects = archive.retrieve(series)
-            if objects is not None and objects < series.objects:
-                raise RequestFailed("the archive sent fewer objects than it lists for the series")
-        except RequestFailed as failure:
-            self._warn(failure)
-            return False
-        return True
+        objects = archive.retrieve(series)
+        if objects is not None and objects < series.objects:
+            raise ReplyIncomplete("the archive sent fewer objects than it lists for the series")
 
     def _judge(self, studies: Sequence[str]) -> str:
         """Return a code for why the fetched studies are unusable, or "" if they are usable."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import logging
 import threading
@@ -11,10 +12,12 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from pydicom.dataset import Dataset
+from pydicom.uid import RLELossless
 
 from examples.hospital.network import find_free_port, wait_until
 from p2pftl.core.errors import P2pftlError
@@ -25,7 +28,7 @@ from p2pftl.hospital.pacs.expiry import expire_unused_images
 from p2pftl.hospital.pacs.intake import inbox, service, worker
 from p2pftl.hospital.pacs.intake.service import IntakeService
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
-from p2pftl.hospital.pacs.pull import feeder
+from p2pftl.hospital.pacs.pull import feeder, retries, web
 from p2pftl.hospital.pacs.pull.cohort import read_cohort
 from p2pftl.hospital.pacs.pull.dimse import FIND_ATTEMPTS
 from p2pftl.hospital.pacs.pull.feeder import InboxFeeder
@@ -156,6 +159,95 @@ def test_pacs_pull_marks_truncated_series_incomplete_and_refetches_on_rerun(rig:
     assert rig.pull(*rows) == {}
     assert rig.archive.retrieved == [cut[0].SeriesInstanceUID]
     assert rig.list_series() == [("complete", 2)] * 2
+
+
+@pytest.fixture
+def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The seconds that the pull would have waited for a busy archive."""
+    noted: list[float] = []
+    monkeypatch.setattr(retries, "time", SimpleNamespace(sleep=noted.append))
+    return noted
+
+
+@only_web
+@pytest.mark.parametrize(
+    "fault", [{"statuses": [206] * retries.ATTEMPTS}, {"ending": b"--end"}], ids=["206", "cut"]
+)
+def test_partial_series_is_incomplete_although_the_archive_lists_no_count(
+    rig: Rig, fault: dict[str, Any]
+) -> None:
+    images = rig.add("1", 0)
+    vars(rig.archive).update(copy.deepcopy(fault), counts_instances=False)
+    rig.archive.withheld = {images[-1].SOPInstanceUID}
+    assert rig.pull("AccessionNumber,label", "1,healthy") == {"1": "transfer"}
+    assert (rig.list_series(), rig.list_labels()) == ([("incomplete", 1)], [])
+
+
+@pytest.mark.parametrize(
+    ("rig", "statuses", "problems", "requests", "waits"),
+    [
+        (serve_web, [503, 429], {}, 3, [1.0, 77.0]),
+        slow(serve_web, [202], {}, 2, [1.0]),
+        slow(serve_web, [500], {}, 2, []),
+        slow(serve_web, [404], {"1": "transfer"}, 1, []),
+        slow(serve_web, [503] * 7, {"1": "busy"}, 7, [*retries.PAUSES_S]),
+        slow(serve_dimse, [0xA701], {}, 2, [1.0]),
+        slow(serve_dimse, [0xB000, 0xFE00], {"1": "transfer"}, 2, []),
+        slow(serve_dimse, [0xA900], {"1": "transfer"}, 1, []),
+    ],
+    indirect=["rig"],
+)
+def test_retrieval_is_repeated_as_far_as_its_status_gives_hope(
+    rig: Rig,
+    pauses: list[float],
+    statuses: list[int],
+    problems: dict[str, str],
+    requests: int,
+    waits: list[float],
+) -> None:
+    rig.add("1", 0)
+    rig.archive.statuses = statuses.copy()
+    assert rig.pull("AccessionNumber", "1") == problems
+    assert (len(rig.archive.retrieved), pauses) == (requests, waits)
+
+
+@only_dimse
+def test_pull_waits_only_for_a_transient_rejection_and_not_for_ever(
+    rig: Rig, pauses: list[float]
+) -> None:
+    rig.add("1", 0)
+    rig.archive.rejections = [(2, 3, 2)]  # transient, local limit exceeded
+    assert (rig.pull("AccessionNumber", "1"), pauses) == ({}, [1.0])
+    rig.archive.rejections = [(1, 1, 3)]  # permanent, unknown calling AE title
+    with pytest.raises(P2pftlError, match=r"E646 .*accept the AE title"):
+        rig.pull("AccessionNumber", "1")
+    rig.archive.rejections = [(2, 3, 1)] * 100
+    with pytest.raises(P2pftlError, match=r"E646 .*stays unavailable"):
+        rig.pull("AccessionNumber", *"12345")
+
+
+@only_web
+@pytest.mark.parametrize("accepted", [RLELossless, slow("transfer-syntax=*")])
+def test_archive_that_cannot_decompress_delivers_its_images_as_they_are(
+    rig: Rig, accepted: str
+) -> None:
+    for image in rig.add("1", 0):
+        image.compress(RLELossless, generate_instance_uid=False)
+    rig.archive.accepted = accepted
+    assert rig.pull("AccessionNumber", "1") == {}
+    assert rig.list_series() == [("complete", 2)]
+
+
+@pytest.mark.slow
+@only_web
+def test_series_with_an_image_that_has_no_decoder_is_incomplete(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig.add("1", 0)[-1].compress(RLELossless, generate_instance_uid=False)
+    monkeypatch.setattr(web, "can_decode", lambda syntax: syntax != RLELossless)
+    assert rig.pull("AccessionNumber", "1") == {"1": "transfer"}
+    assert rig.list_series() == [("incomplete", 1)]
+    assert any("RLE Lossless, which has no decoder" in line for line in rig.lines)
 
 
 @only_dimse
