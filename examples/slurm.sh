@@ -42,6 +42,10 @@ code=0
 if [ "$SLURM_JOB_NUM_NODES" -eq 1 ]; then
     "${run[@]}" || code=$?
 else
+    # at its end, symmetric-run stops all of your Ray processes on these nodes
+    case $(squeue --noheader --jobs="$SLURM_JOB_ID" --format=%h) in
+    OK | YES | USER | MCS) fail "other jobs may share these nodes; add --exclusive to sbatch" 2 ;;
+    esac
     first=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
     head=$(getent ahostsv4 "$first" | awk '$1 !~ /^127\./ { print $1; exit }')
     [ -n "$head" ] || fail "the name $first has no IPv4 address that other nodes can reach" 2

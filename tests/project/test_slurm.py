@@ -16,7 +16,8 @@ from tests.support.runs import ROOT, run_locally
 SCRIPT = ROOT / "examples" / "slurm.sh"
 SCENARIO = ROOT / "examples" / "own_source.yaml"
 SLURM = {
-    "squeue": '[ "$LEFT" = NONE ] && echo NONE || echo $(($(date +%s) + LEFT))',
+    "squeue": '[ "$3" = --format=%h ] && exec echo "${SHARED:-NO}";'
+    ' [ "$LEFT" = NONE ] && echo NONE || echo $(($(date +%s) + LEFT))',
     "scontrol": '[ "$1" = show ] && printf "10.9.0.1\\n10.9.0.2\\n" || echo "$@" >>requeued',
     "srun": 'while [[ $1 == --* ]]; do shift; done; SLURM_NODEID=0 exec "$@"',
     "getent": 'echo "127.0.1.1 STREAM"; echo "$2 STREAM"',
@@ -101,6 +102,7 @@ def test_slurm_job_returns_run_exit_code_and_requeues_only_on_time_limit(
         ({"LEFT": 200}, 2, "raise --time"),
         ({"SLURM_JOB_ID": ""}, 2, "start it with sbatch"),
         ({"SLURM_JOB_NUM_NODES": 2}, 1, "Ray did not start"),
+        ({"SLURM_JOB_NUM_NODES": 2, "SHARED": "OK"}, 2, "add --exclusive"),
     ],
 )
 def test_slurm_script_handles_time_limit_edge_cases_and_startup_failures(
