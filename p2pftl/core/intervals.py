@@ -121,7 +121,19 @@ class Estimate:
             size = (errors + _PRIOR_ERRORS) / (
                 errors / max(size, min_size) + _PRIOR_ERRORS / min_size
             )
-        return value, *_compute_wilson_limits(self.value, size)
+        lower, upper = compute_wilson_limits(self.value * size, size, _Z)
+        return value, round(max(0.0, float(lower)), DIGITS), round(min(1.0, float(upper)), DIGITS)
+
+
+def compute_wilson_limits(
+    hits: Floats | float, trials: Floats | float, errors: float
+) -> tuple[Floats, Floats]:
+    """Return the limits of a proportion at `errors` standard errors, or 0 and 1 without trials."""
+    square = errors**2
+    variance = np.maximum(hits * (trials - hits), 0) / np.where(trials, trials, 1)
+    middle = hits + square / 2
+    half_width = errors * np.sqrt(variance + square / 4)
+    return (middle - half_width) / (trials + square), (middle + half_width) / (trials + square)
 
 
 def stack_patient_influences(estimates: Sequence[Estimate]) -> Floats:
@@ -235,12 +247,25 @@ def estimate_by_jackknife[Key](
     return estimates
 
 
-def compute_log_odds(logits: Floats, label: int) -> Floats:
-    """Return the log odds [...] of one class for logits [..., classes]; 0 where undefined."""
+def compute_log_odds(logits: Floats) -> Floats:
+    """Return the log odds of each class for logits [..., classes]; 0 where undefined.
+
+    Predictions stay tied if their logits differ only by a constant, or in their order.
+    """
+    padding = np.full((*logits.shape[:-1], 1), -np.inf)  # the second of a single class
+    ordered = np.sort(np.concatenate((padding, logits), -1), -1)
+    first = ordered[..., -1:]
+    second = ordered[..., -2:-1]
+
+    def weigh(values: Floats, reference: Floats) -> Floats:
+        return np.nan_to_num(np.exp(values - reference), nan=0.0)
+
+    # A class is compared with its strongest rival, so that no sum overflows or cancels.
     with np.errstate(all="ignore"):
-        # Subtracting first keeps predictions tied if their logits differ only by a constant.
-        margins = np.delete(logits, label, -1) - logits[..., label, None]
-        odds = -np.logaddexp.reduce(np.sort(margins, -1), -1)
+        rest = weigh(ordered[..., :-2], second).sum(-1, keepdims=True)
+        of_first = first - second - np.log1p(rest)
+        others = weigh(ordered[..., :-1], first).sum(-1, keepdims=True) - weigh(logits, first)
+        odds = np.where(logits == first, of_first, logits - first - np.log1p(others))
     return np.where(np.isnan(odds), 0.0, odds)
 
 
@@ -334,14 +359,6 @@ def _compute_fraction_below(values: Floats, others: Floats) -> Floats:
     ordered = np.sort(others)
     below = np.searchsorted(ordered, values, "left") + np.searchsorted(ordered, values, "right")
     return below / (2 * len(others))
-
-
-def _compute_wilson_limits(share: float, size: float) -> tuple[float, float]:
-    middle = share + _Z**2 / (2 * size)
-    spread = _Z**2 / (4 * size**2)
-    half_width = _Z * math.sqrt(max(0.0, share * (1 - share)) / size + spread)
-    low, high = ((middle + side * half_width) / (1 + _Z**2 / size) for side in (-1, 1))
-    return round(max(0.0, low), DIGITS), round(min(1.0, high), DIGITS)
 
 
 def _compute_t_quantile(degrees: int) -> float:

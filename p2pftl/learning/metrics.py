@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping
+from statistics import fmean
 from typing import NotRequired, TypedDict
 
 import numpy as np
@@ -10,7 +12,8 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pftl.core.intervals import compute_auroc, compute_log_odds
+from p2pftl.core.class_metrics import score_confusion
+from p2pftl.core.intervals import Floats, Integers, compute_auroc, compute_log_odds
 from p2pftl.core.metrics import ImageMetric, compute_metrics
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
@@ -184,56 +187,34 @@ def encode_predictions(logits: Tensor) -> ImagePredictions:
 def compute_classification_metrics(logits: Tensor, labels: Tensor) -> ClassificationScores:
     """Return the metrics of logits [N, classes] for true classes `labels` [N] int64."""
     classes = logits.shape[1]
-    if not len(labels):
-        confusion = [[0] * classes for _ in range(classes)]
-        return ClassificationScores(
-            accuracy=None,
-            balanced_accuracy=None,
-            precision=None,
-            recall=None,
-            f1=None,
-            auroc=None,
-            loss=None,
-            confusion=confusion,
-        )
     pairs = labels * classes + logits.argmax(1)
-    matrix = torch.bincount(pairs, minlength=classes**2).reshape(classes, classes)
-    correct = matrix.diag()
-    true = matrix.sum(1)
-    predicted = matrix.sum(0)
-    recall = _safe_divide(correct, true)
+    confusion = np.bincount(pairs.numpy(), minlength=classes**2).reshape(classes, classes)
+    scores = score_confusion(confusion)
+    if len(labels):
+        scores["auroc"] = _compute_macro_auroc(logits.double().numpy(), labels.numpy())
+        scores["loss"] = float(torch.nn.functional.cross_entropy(logits.double(), labels))
+
+    def read(key: str) -> float | None:
+        value = scores.get(key, math.nan)
+        return round(value, 7) if math.isfinite(value) else None
+
     return ClassificationScores(
-        accuracy=_round_to_float32(_safe_divide(correct.sum(), true.sum())),
-        balanced_accuracy=_round_to_float32(recall[true > 0].mean()),
-        precision=_round_to_float32(_safe_divide(correct, predicted).mean()),
-        recall=_round_to_float32(recall.mean()),
-        f1=_round_to_float32(_safe_divide(2 * correct, true + predicted).mean()),
-        auroc=_compute_macro_auroc(logits, labels),
-        loss=_round_to_float32(torch.nn.functional.cross_entropy(logits.double(), labels)),
-        confusion=matrix.tolist(),
+        accuracy=read("accuracy"),
+        balanced_accuracy=read("balanced_accuracy"),
+        precision=read("precision"),
+        recall=read("recall"),
+        f1=read("f1"),
+        auroc=read("auroc"),
+        loss=read("loss"),
+        confusion=confusion.tolist(),
     )
 
 
-def _safe_divide(counts: Tensor, totals: Tensor) -> Tensor:
-    """Return counts / totals, 0 where the total is 0, in float32."""
-    return (counts.float() / totals.clamp(min=1).float()).double()
-
-
-def _compute_macro_auroc(logits: Tensor, labels: Tensor) -> float | None:
-    classes: list[int] = torch.unique(labels).tolist()
-    if len(classes) < 2 or not bool(torch.isfinite(logits).all()):
-        return None
-    if logits.shape[1] == 2:
-        classes = [1]
-    areas = []
-    for label in classes:
-        # Probabilities would tie all nearly certain predictions.
-        scores = compute_log_odds(logits.double().numpy(), label)
-        is_positive = (labels == label).numpy()
-        areas.append(compute_auroc(scores[is_positive], scores[~is_positive]))
-    return _round_to_float32(torch.tensor(areas, dtype=torch.float64).mean())
-
-
-def _round_to_float32(number: Tensor) -> float | None:
-    """Round a number to 7 decimal places, or return None if it is not finite."""
-    return round(float(number), 7) if bool(torch.isfinite(number)) else None
+def _compute_macro_auroc(logits: Floats, labels: Integers) -> float:
+    """Return the mean one-vs-rest AUROC of the classes that occur, or NaN if it is undefined."""
+    classes = np.unique(labels).tolist()
+    if len(classes) < 2 or not np.isfinite(logits).all():
+        return math.nan
+    odds = compute_log_odds(logits)  # probabilities would tie all nearly certain predictions
+    scored = [1] if logits.shape[1] == 2 else classes
+    return fmean(compute_auroc(odds[labels == k, k], odds[labels != k, k]) for k in scored)

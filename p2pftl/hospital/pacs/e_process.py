@@ -40,6 +40,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from p2pftl.core.intervals import compute_wilson_limits
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.hospital.pacs.answer_scores import (
     LEAST_OF_CLASS,
@@ -150,16 +151,9 @@ def _expect_scores(series: ScoreSeries, validation: Floats) -> Floats:
     sums = sums + np.cumsum(series.values) - series.values
     counts = counts + np.arange(len(counts))
     # The estimate sinks after a fall, but a level that was once proven stays expected.
-    proven = np.maximum.accumulate(_compute_wilson_limit(sums, counts))
+    proven = np.maximum.accumulate(compute_wilson_limits(sums, counts, STANDARD_ERRORS)[0])
     estimate = np.maximum((sums + 1) / (counts + 2), proven)
     return np.asarray(np.minimum(estimate.clip(least, MAX_EXPECTED), ceiling))
-
-
-def _compute_wilson_limit(sums: Floats, counts: Floats) -> Floats:
-    """Return the lower confidence limit of a mean of scores from 0 to 1, or 0 without scores."""
-    square = STANDARD_ERRORS**2
-    spread = sums * (counts - sums) / np.maximum(counts, 1) + square / 4
-    return np.asarray((sums + square / 2 - STANDARD_ERRORS * np.sqrt(spread)) / (counts + square))
 
 
 def _bet_on_fall(series: ScoreSeries, expected: Floats) -> tuple[Floats, int]:

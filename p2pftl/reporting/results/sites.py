@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from statistics import fmean
 from typing import Any
 
+from p2pftl.core.class_metrics import score_confusion
 from p2pftl.core.metrics import MetricSet
 from p2pftl.data.sources.profiles import DataProfile
 from p2pftl.reporting.results.evaluation.confounding import (
@@ -91,7 +91,7 @@ def _pool_scores(twins: Sequence[Mapping[str, Any]], metrics: MetricSet) -> dict
     matrices = [twin["test"].get("confusion") for twin in twins]
     if all(matrices) and len(set(map(len, matrices))) == 1:
         total = [list(map(sum, zip(*rows, strict=True))) for rows in zip(*matrices, strict=True)]
-        exact = _score_confusion(total)
+        exact = score_confusion(total)
         # A detector has a matrix of whole images too, but its recall is that of findings.
         keys = metrics.keys if "balanced_accuracy" in metrics else ("accuracy",)
         test = {"confusion": total} | {key: exact[key] for key in keys if key in exact}
@@ -102,17 +102,3 @@ def _pool_scores(twins: Sequence[Mapping[str, Any]], metrics: MetricSet) -> dict
         parts = (twin["test"][key] * (twin["test_images"] / images) for twin in defined)
         test[key] = sum(parts) if defined else None
     return {"test": test, "weighted": weighted}
-
-
-def _score_confusion(matrix: Sequence[Sequence[int]]) -> dict[str, float]:
-    """Compute classification metrics from a confusion matrix [true, predicted]."""
-    counts = [(row[i], sum(row), sum(each[i] for each in matrix)) for i, row in enumerate(matrix)]
-    if not (images := sum(map(sum, matrix))):
-        return {}
-    return {
-        "accuracy": sum(hits for hits, _, _ in counts) / images,
-        "balanced_accuracy": fmean(hits / true for hits, true, _ in counts if true),
-        "precision": fmean(hits / max(predicted, 1) for hits, _, predicted in counts),
-        "recall": fmean(hits / max(true, 1) for hits, true, _ in counts),
-        "f1": fmean(2 * hits / max(true + predicted, 1) for hits, true, predicted in counts),
-    }

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from p2pftl.core.intervals import compute_auroc
 from p2pftl.data.sources.dicom import LESION_CLASSES
 from p2pftl.hospital.pacs.answer_scores import LabelledAnswer, keep_newest_per_patient
 from p2pftl.hospital.pacs.store import StudyStore
@@ -102,15 +103,13 @@ def _measure(answers: Sequence[LabelledAnswer]) -> tuple[str, float, float] | No
 
 
 def _measure_auroc(truth: Floats, probabilities: Floats) -> tuple[str, float, float] | None:
-    from scipy.stats import mannwhitneyu
-
     areas = []
     weights = []  # inverse variances under chance, so that a rare label adds little noise
     for own, scores in zip(truth.T, probabilities.T, strict=True):
         positive = scores[own == 1]
         negative = scores[own == 0]
         if pairs := len(positive) * len(negative):
-            areas.append(mannwhitneyu(positive, negative, method="asymptotic").statistic / pairs)
+            areas.append(compute_auroc(positive, negative))
             weights.append(12 * pairs / (len(positive) + len(negative) + 1))
     return ("weighted AUROC", fmean(areas, weights), 0.5) if areas else None
 

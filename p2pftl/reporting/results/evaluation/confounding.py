@@ -125,8 +125,8 @@ def sum_scores_by_site(
     """
     weights = np.ones(len(labels)) if weights is None else weights
     sums = np.zeros((sites.max() + 1, logits.shape[1], 2, 3))
-    for label in range(logits.shape[1]):
-        powers = compute_log_odds(logits, label)[:, None] ** np.arange(3)
+    for label, odds in enumerate(compute_log_odds(logits).T):
+        powers = odds[:, None] ** np.arange(3)
         with np.errstate(invalid="ignore"):  # infinite scores leave the share undefined
             np.add.at(
                 sums[:, label], (sites, (labels == label).astype(int)), weights[:, None] * powers

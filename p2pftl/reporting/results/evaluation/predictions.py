@@ -25,6 +25,7 @@ from functools import cached_property
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.core.class_metrics import CLASS_MEANS, count_trials, skips_absent_classes
 from p2pftl.core.intervals import (
     DIGITS,
     Bools,
@@ -44,7 +45,7 @@ from p2pftl.learning.thresholds import DEFAULT_THRESHOLD
 CURVE_POINTS = 200
 MANY_IMAGES = 500  # from this many images, the calibration plot has 10 bins instead of 5
 MAX_SUBGROUPS = 24  # per attribute; the largest subgroups are kept
-PREDICTION_METRICS = ("accuracy", "balanced_accuracy", "precision", "recall", "f1")
+PREDICTION_METRICS = ("accuracy", *CLASS_MEANS)
 """Metrics that follow from the predicted classes."""
 TABLE_METRICS = (*PREDICTION_METRICS, "auroc")
 Estimates = dict[str, Estimate | None]
@@ -123,6 +124,12 @@ class PredictionTable:
     def probabilities(self) -> Floats:
         """The softmax of the logits, [M, N, classes]."""
         return compute_probabilities(self.logits)
+
+    @cached_property
+    def log_odds(self) -> Floats:
+        """Each class's log odds [classes, M, N], which differ where probabilities round to 1."""
+        # Rounding keeps equal probabilities tied, whatever the other classes add up from.
+        return np.moveaxis(compute_log_odds(self.logits).round(12), -1, 0)
 
     @cached_property
     def predicted_classes(self) -> Integers:
@@ -303,11 +310,6 @@ class PredictionTable:
             if observed := estimate_proportion((is_in & is_true).mean(0), images, self.patients):
                 yield float(stated[is_in].mean()), float(images.sum()), observed
 
-    def _compute_log_odds(self, label: int) -> Floats:
-        """Return a class's log odds [M, N], which differ even where probabilities round to 1."""
-        # Rounding keeps equal probabilities tied, whatever the other classes add up from.
-        return compute_log_odds(self.logits, label).round(12)
-
     def _estimate_auroc(self, classes: Sequence[int]) -> Estimate | None:
         """Average the one-vs-rest AUROC over `classes`, then over sites, which may lack some."""
         if self.is_within_sites:
@@ -316,7 +318,7 @@ class PredictionTable:
                 lambda rows: plain.select(rows)._estimate_auroc(classes), self.sites
             )
         by_class = [
-            estimate_auroc(self._compute_log_odds(k), self.labels == k, self.patients, self.folds)
+            estimate_auroc(self.log_odds[k], self.labels == k, self.patients, self.folds)
             for k in classes
         ]
         return average_classes(by_class, self.patients)
@@ -325,17 +327,16 @@ class PredictionTable:
         """Average a rate over the classes, for one model's predicted `classes` [N]."""
         truth = self.one_hot_labels.T
         predicted = np.eye(len(truth))[classes].T
-        trials = {"precision": predicted, "f1": (truth + predicted) / 2}.get(metric, truth)
+        trials = count_trials(metric, truth, predicted)
         pairs = zip(truth * predicted, trials, strict=True)
         by_class = [estimate_proportion(*pair, self.patients) for pair in pairs]
-        # Balanced accuracy skips a class whose rate is undefined. The other metrics count it as 0.
-        if metric != "balanced_accuracy":
+        if not skips_absent_classes(metric):
             by_class = [one or Estimate(0.0, np.zeros(1), 0, lowest=0.0) for one in by_class]
         return average_classes(by_class, self.patients)
 
     def _count_above(self, label: int) -> Iterator[tuple[Integers, Integers]]:
         """Yield each model's cumulative true and false positive counts by descending score."""
-        for scores in self._compute_log_odds(label):
+        for scores in self.log_odds[label]:
             order = np.argsort(-scores, kind="stable")
             ends = np.r_[np.flatnonzero(np.diff(scores[order])), len(order) - 1]
             true = np.cumsum(self.labels[order] == label)[ends]
