@@ -306,22 +306,28 @@ def _explain_site(presence: PresenceTracker, card: SiteCard) -> WaitReason | Non
         return "unconfirmed"
     if not board.is_online(card.site):
         return "absent"
-    own = board.get_status(board.site)
-    own_round = max((twin.round for twin in own.twins.values()), default=0) if own else 0
-    cohorts = set()
-    for twin in map(board.get_twin_status, card.seats):
-        if not (twin and twin.release and twin.state in (*RUNNING, "done")):
-            return "busy"
-        if twin.state == "training" and twin.round < own_round:  # the others have tried without it
-            return "busy"
-        cohorts.add(twin.release.cohort)
+    if _is_starting(presence, card):
+        return "busy"
+    twins = [*filter(None, map(board.get_twin_status, card.seats))]
+    cohorts = {twin.release.cohort for twin in twins if twin.release}
     if "lost" in cohorts:
         return "lost"
+    own = board.get_status(board.site)
+    own_round = max((twin.round for twin in own.twins.values()), default=0) if own else 0
+    if any(twin.state == "training" and twin.round < own_round for twin in twins):
+        return "busy"  # the others have tried without it
     if "unsealed" in cohorts:
         return "unsealed"
     if "outdated" in cohorts:
         return "outdated"
     return None if "ready" in cohorts else "empty"
+
+
+def _is_starting(presence: PresenceTracker, card: SiteCard) -> bool:
+    """Return whether a site is online, but one of its twins cannot take part in a round yet."""
+    twins = map(presence.board.get_twin_status, card.seats)
+    is_ready = all(twin and twin.release and twin.state in (*RUNNING, "done") for twin in twins)
+    return presence.board.is_online(card.site) and not is_ready
 
 
 def _find_broken_links(
@@ -363,7 +369,9 @@ class StatisticsSharingProgress:
 class SecureSumScheduler:
     """A scheduler that starts a twin's rounds only when secure aggregation could succeed.
 
-    Attempts that fail for no visible reason are repeated after pauses that double.
+    Attempts that fail for no visible reason are repeated after pauses that double. A twin that is
+    late for an attempt shortens no pause and prolongs no wait. Slow twins would otherwise keep
+    each other busy with further rounds, and never meet in one.
     """
 
     def __init__(self, name: str, presence: PresenceTracker) -> None:
@@ -396,9 +404,8 @@ class SecureSumScheduler:
             finished = presence.find_finished_online_twins()  # the others can start again
         is_over = bool(finished & presence.find_awaited_twins())
         is_over &= not list_declined_members(presence)
-        is_due = self._is_retry_due(
-            now, is_over or not get_secure_sum_wait_status(presence).is_blocked
-        )
+        wait = get_secure_sum_wait_status(presence)
+        is_due = self._is_retry_due(now, is_over or not wait.is_blocked, wait)
         self._has_asked_finished_twins |= is_due and is_over
         return is_due
 
@@ -444,8 +451,8 @@ class SecureSumScheduler:
         running = presence.find_running() & releases.keys()
         is_behind = any(releases[name].sums > own.sums for name in running)
         has_value = own.cohort == "ready" or bool(own.open_sum)
-        can_sum = has_value and not get_secure_sum_wait_status(presence).is_blocked
-        return self._is_retry_due(now, is_behind or can_sum)
+        wait = get_secure_sum_wait_status(presence)
+        return self._is_retry_due(now, is_behind or (has_value and not wait.is_blocked), wait)
 
     def _is_first_sum_stuck(self, declined: list[str]) -> bool:
         presence = self._presence
@@ -467,10 +474,8 @@ class SecureSumScheduler:
 
     def _has_waited_enough(self, now: float, is_stuck: bool) -> bool:
         presence = self._presence
-        board = presence.board
         is_restarting = presence.outline.has_private_sum and any(
-            board.is_online(card.site) and _explain_site(presence, card) == "busy"
-            for card in board.members.listed.cards
+            _is_starting(presence, card) for card in presence.board.members.cards.values()
         )
         if is_restarting or not is_stuck:
             self._give_up_at = math.inf
@@ -479,8 +484,8 @@ class SecureSumScheduler:
         self._give_up_at = min(self._give_up_at, now + patience)
         return now >= self._give_up_at
 
-    def _is_retry_due(self, now: float, is_promising: bool) -> bool:
-        if not is_promising:
+    def _is_retry_due(self, now: float, is_promising: bool, wait: SecureSumWaitStatus) -> bool:
+        if not is_promising and {*wait.awaited.values()} != {"busy"}:
             self._pause = self._retry_at = 0.0
         if not is_promising or now < self._retry_at:
             return False

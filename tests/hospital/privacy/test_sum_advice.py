@@ -157,6 +157,44 @@ def test_first_sum_is_given_up_only_for_declined_member_that_stays_off(
     assert verdicts == [False, False, ends]
 
 
+class LateSite:
+    """North's scheduler in a fixed run, in which west is late for a round at every other check."""
+
+    def __init__(self, folder: Path, own: StatisticsSharingStatus, late: StatisticsSharingStatus):
+        outline = OUTLINE.model_copy(update={"new_studies": None, "secure_sum": 4})
+        others = [TwinStatus(state="idle", round=9, release=own)] * 3
+        self.views = [
+            PresenceTracker(
+                hear_statuses(
+                    folder / state, [*others, TwinStatus(state=state, round=8, release=late)]
+                ),
+                outline,
+            )
+            for state in ("idle", "training")
+        ]
+        self.scheduler = SecureSumScheduler("north", self.views[0])
+
+    def at(self, second: int) -> SecureSumScheduler:
+        self.scheduler._presence = self.views[second % 2]
+        return self.scheduler
+
+
+def test_late_site_does_not_keep_the_others_adding_rounds(tmp_path: Path) -> None:
+    ready = StatisticsSharingStatus(cohort="ready")
+    sites = LateSite(tmp_path, ready, ready)
+    progress = StatisticsSharingProgress(ready, needs_round=True)
+    starts = [now for now in range(100) if sites.at(now).may_start_round(now, 9, progress)]
+    assert starts == [0, 2, 4, 8, 16, 32, 64]
+
+
+def test_late_site_with_lost_release_does_not_postpone_the_end(tmp_path: Path) -> None:
+    ready = StatisticsSharingStatus(cohort="ready", awaits_scores=True)
+    sites = LateSite(tmp_path, ready, ready.model_copy(update={"cohort": "lost"}))
+    progress = StatisticsSharingProgress(ready, needs_round=True)
+    verdicts = [sites.at(now).should_give_up(now, progress) for now in range(200)]
+    assert verdicts.index(True) == 2 * OUTLINE.deadline
+
+
 STAR = {"receivers": dict.fromkeys(NAMES, ("west",)) | {"west": NAMES[:3]}}
 
 
