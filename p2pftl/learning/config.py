@@ -395,7 +395,8 @@ class TrainingConfig(Component):
         function: FILE:FUNCTION of your own training loop, `train(network, loader, round)`, or null
             for the built-in loop. The loader follows `batch`, `epochs` and `steps`
         optimizer: sgd, adam, adamw, or the name of another torch.optim class (case-insensitive)
-        lr: learning rate in the first round after the warm-up
+        lr: learning rate in the first round after the warm-up. The default is that of sgd. Any
+            other optimizer has PyTorch's default, such as 0.001 for adam
         decay: factor by which the learning rate is multiplied in each round after the warm-up
         momentum: momentum, for optimizers that support it. null means 0.9 for sgd and PyTorch's
             default otherwise

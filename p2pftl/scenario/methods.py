@@ -77,6 +77,20 @@ _OPTIONAL_TRAINING_KEYS = ("steps", "loss", "drift_correction")
 _OFF = (None, False, "none")
 _MISSING = object()
 
+ADAM_RATE = 0.001
+OPTIMIZER_RATES = {
+    "adadelta": 1.0,
+    "adafactor": 0.01,
+    "adagrad": 0.01,
+    "adamax": 0.002,
+    "asgd": 0.01,
+    "lbfgs": 1.0,
+    "nadam": 0.002,
+    "rmsprop": 0.01,
+    "rprop": 0.01,
+}
+"""PyTorch's default rates that are not Adam's. A scenario is loaded without importing PyTorch."""
+
 _FEDPROX_MU = 0.01
 _HEAD_STEPS = 5
 _HEAD_SGD_RATE = 0.3
@@ -84,10 +98,6 @@ _HEAD_ADAPTIVE_RATE = 0.01
 _HEAD_MAX_ROUNDS = 200
 _HEAD_FIXED_ROUNDS = 30  # without early stopping
 _HEAD_STOP = {"metric": "loss", "patience": 3, "min_delta": 0.001}
-
-
-class DefaultPlace(str):
-    """A location that marks a value as a default, which a preset replaces."""
 
 
 class _PresetPlace(str):
@@ -308,7 +318,7 @@ def fill_presets(
         and _read_policy(document.value, "knowledge", method) != "lda"
     )
     if not (trains_head and (has_rival or "gossip_lda" in earlier)):
-        return document
+        return _fill_learning_rate(document)
     presets = _choose_head_presets(document)
     rounds = document.value.get("rounds")
     if "gossip_lda" not in earlier:  # the rounds were stated for a trained head
@@ -316,6 +326,16 @@ def fill_presets(
     elif not keeps_rounds and isinstance(rounds, int) and rounds < presets["rounds"]:
         document = remove_value(document, ("rounds",))
     return _fill(document, presets, _HeadPresetPlace(place))
+
+
+def _fill_learning_rate(document: Document) -> Document:
+    """Give an optimizer other than SGD its own default rate, since that of SGD is far too high."""
+    path = ("training", "optimizer")
+    optimizer = str(get_value(document.value, path, "sgd")).lower()
+    if optimizer == "sgd":
+        return document
+    rate = OPTIMIZER_RATES.get(optimizer, ADAM_RATE)
+    return _fill(document, {"training": {"lr": rate}}, document.get_file_location(path))
 
 
 def _choose_head_presets(document: Document) -> dict[str, Any]:
@@ -334,8 +354,6 @@ def _choose_head_presets(document: Document) -> dict[str, Any]:
         training["lr"] = _HEAD_ADAPTIVE_RATE
     elif get_value(values, ("training", "function")) is None:
         training |= {"momentum": 0.0, "lr": _HEAD_SGD_RATE}
-        if get_value(values, optimizer) is not None:  # the Python API has another default
-            training["optimizer"] = "sgd"
     is_private = values.get("privacy") is not None
     if not is_private:
         training["loss"] = "balanced"  # equal class priors, like the closed-form head
@@ -359,8 +377,7 @@ def _fill(document: Document, presets: dict[str, Any], place: str) -> Document:
 
 
 def _is_stated(document: Document, path: KeyPath) -> bool:
-    is_default = isinstance(document.get_file_location(path), DefaultPlace)
-    return not is_default and get_value(document.value, path, _MISSING) is not _MISSING
+    return get_value(document.value, path, _MISSING) is not _MISSING
 
 
 def is_preset(document: Document, path: KeyPath) -> bool:

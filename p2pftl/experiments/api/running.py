@@ -57,7 +57,7 @@ def run(
 
     Args:
         scenario: a YAML file, its content as a mapping, or the folder of a run to resume. None runs
-            10 rounds of gossip on a complete graph, with Adam at a learning rate of 0.001.
+            10 rounds on a complete graph. All other keys have the defaults of a file.
         model: an `nn.Module`, which is copied with its weights and `requires_grad` flags; or a
             class or function that returns a module, and may take the number of classes; or a name
             or `model` section as in a scenario, whose `use` may be any of these objects

@@ -15,12 +15,10 @@ from p2pftl.core.plugins.given_objects import GivenObject, provide_objects
 from p2pftl.core.utils.bundled_scenarios import resolve_scenario_name
 from p2pftl.experiments.api.datasets import describe_datasets, holds_datasets, name_twins
 from p2pftl.experiments.api.policy_objects import convert_objects
-from p2pftl.scenario.methods import DefaultPlace
 from p2pftl.scenario.parsing.overrides import (
     Setting,
     apply_overrides,
     list_settings,
-    make_setting,
     split_variants,
 )
 from p2pftl.scenario.parsing.yaml_text import (
@@ -31,8 +29,8 @@ from p2pftl.scenario.parsing.yaml_text import (
     use_in_memory_document,
 )
 
+# Only keys that a file must state belong here. Every other key has one default, that of the schema.
 DEFAULT_SCENARIO = {"name": "python", "rounds": 10, "topology": {"use": "complete"}}
-DEFAULT_TRAINING = {"training.optimizer": "adam", "training.lr": 0.001}  # of p2pftl's own loop
 KEYWORD_PLACE = "keyword argument"
 _WITH_FILES = {
     "validation": "for files, use a column split, or give a fraction",
@@ -80,11 +78,6 @@ def resolve_scenario_arguments(
         path = Path("scenario")
         content = DEFAULT_SCENARIO if scenario is None else convert_objects(scenario, objects)
         document = _make_document(content, "scenario")
-    has_function = "training.function" in settings or "function" in (settings.get("training") or ())
-    if scenario is None and not has_function:
-        place = DefaultPlace("scenario")
-        defaults = [make_setting(key, value, place) for key, value in DEFAULT_TRAINING.items()]
-        document = apply_overrides(document, defaults)
     data = datasets["data"]
     twins: list[str] = []
     if holds_datasets(data):
