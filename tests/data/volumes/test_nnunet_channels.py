@@ -104,7 +104,9 @@ def test_prediction_reads_the_trained_channel_of_a_4d_file(tmp_path: Path) -> No
     (tmp_path / "cases.csv").write_text("\n".join(rows))
     data = {"use": "volumes", "path": tmp_path / "cases.csv", "structures": {"liver": "1|2"}}
     task = {"use": "segmentation", "patch": [16, 16]}
-    run = train(tmp_path / "run", data, task=task, training={"optimizer": "adam", "steps": 25})
+    run = train(
+        tmp_path / "run", data, task=task, training={"optimizer": "adam", "lr": 0.05, "steps": 25}
+    )
     files = [tmp_path / "pet.nii", tmp_path / "new/ct.nii"]
     for file, image in zip(files, (PET, HU), strict=True):
         write_nifti(file, image)

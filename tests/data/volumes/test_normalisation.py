@@ -144,7 +144,7 @@ def test_scaled_volume_gets_the_same_mask_and_score(tmp_path: Path) -> None:
     data = {"use": "volumes", "path": folder, "manifest": write_folder_table(folder)}
     data |= {"structures": {"liver": "liver"}, "spacing": [SLICE_MM, PIXEL_MM, PIXEL_MM]}
     task = {"use": "segmentation", "patch": [16, 16]}
-    training = {"optimizer": "adam", "steps": 25}
+    training = {"optimizer": "adam", "lr": 0.05, "steps": 25}
     run = train(tmp_path / "run", data | {"window": "per_image"}, task=task, training=training)
     file = run.path / "models/ct-01.safetensors"
     model = load_model(file)

@@ -197,7 +197,10 @@ def test_evaluate_matches_structures_by_name_and_reports_dice_per_site(tmp_path:
         lines.append(f"d/{k},d/{k},{'ab'[k % 2]},{'test' * (k < 4)}")
     (table := tmp_path / "t.csv").write_text("\n".join(lines))
     data = {"use": "volumes", "path": table, "structures": {"liver": "liver"}, "spacing": [4] * 3}
-    task, training = {"use": "segmentation", "patch": [16, 16]}, {"optimizer": "adam", "steps": 25}
+    task, training = (
+        {"use": "segmentation", "patch": [16, 16]},
+        {"optimizer": "adam", "lr": 0.05, "steps": 25},
+    )
     run = train(tmp_path / "run", data, topology=ALONE, task=task, training=training)
     expected = run.summary["headline"]["score"]
     assert expected[0] > 0

@@ -199,7 +199,7 @@ def test_predicted_masks_align_with_nifti_and_dicom_input(tmp_path: Path) -> Non
         write_nifti(tmp_path / f"d/{seed}/liver.nii", np.minimum(mask, 1))
     data = {"use": "volumes", "path": tmp_path / "d", "structures": {"liver": "liver"}}
     data["manifest"] = write_folder_table(tmp_path / "d")
-    training = {"optimizer": "adam", "steps": 25}
+    training = {"optimizer": "adam", "lr": 0.05, "steps": 25}
     task = {"use": "segmentation", "patch": [16, 16]}
     run = train(
         tmp_path / "run",

@@ -33,7 +33,7 @@ def describe_task(task: str, pictures: Path, folder: Path) -> dict[str, Any]:
         "segmentation": {
             "data": {"use": "synthetic_volumes", "patients": 8, "size": 32, "slices": 16},
             "task": {"use": task, "patch": [32, 32]},
-            "training": {"optimizer": "adam", "steps": 25},
+            "training": {"optimizer": "adam", "lr": 0.05, "steps": 25},
         },
         "universal": encoder | {"transfer": "fedper"},
         "masked_images": encoder,

@@ -96,7 +96,7 @@ def train_model(kind: str, folder: Path, patients: int = 8, **changes: Any) -> T
             {"use": "volumes", "path": folder / "d", "spacing": spacing},
             {
                 "task": {"use": "segmentation", "patch": [16, 16]},
-                "training": {"optimizer": "adam", "steps": 25},
+                "training": {"optimizer": "adam", "lr": 0.05, "steps": 25},
             },
         ),
     }
