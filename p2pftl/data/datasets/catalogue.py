@@ -43,7 +43,8 @@ def list_datasets(datasets: Sequence[SiteDataset], *, is_classified: bool) -> Ca
 
     Args:
         is_classified: whether each item must be an input with a class index. Otherwise the items
-            are not interpreted, and only the given arrays supply labels and patients.
+            are not interpreted, and only the given arrays and an entry "patient" supply labels and
+            patients.
 
     Raises:
         DataError: E3xx
@@ -174,9 +175,9 @@ def _list_labels(dataset: SiteDataset, *, is_classified: bool) -> list[str]:
 
 def _list_patient_ids(dataset: SiteDataset, *, is_classified: bool) -> Sequence[str]:
     """Return the patient ID of each item, or "" where it is unknown."""
-    if is_classified and not dataset.patients:
-        return [item.patient for item in dataset.survey.items]
-    return dataset.patients or [""] * len(dataset.dataset)
+    if dataset.patients:
+        return dataset.patients
+    return [one.patient if is_classified else one.named_patient for one in dataset.survey.items]
 
 
 def _check_all_or_none(

@@ -28,6 +28,7 @@ class ItemFacts(NamedTuple):
         patient: the third value of the item, or its entry "patient"
         shape: shape of the input
         low, high: smallest and largest value of the input
+        named_patient: the entry "patient", which has that meaning in any task
     """
 
     digest: bytes
@@ -37,6 +38,7 @@ class ItemFacts(NamedTuple):
     shape: tuple[int, ...] = ()
     low: float = 0.0
     high: float = 0.0
+    named_patient: str = ""
 
 
 def split_batch(batch: object) -> tuple[Tensor, Tensor] | None:
@@ -58,16 +60,21 @@ def split_batch(batch: object) -> tuple[Tensor, Tensor] | None:
 def inspect_item(item: object, batch: object) -> ItemFacts:
     """Return the facts about an item, given the batch that holds only this item."""
     pair = split_batch(batch)
+    named_patient = _find_patient(item) if isinstance(item, Mapping) else ""
     if pair is None or not pair[0].numel():
-        return ItemFacts(hash_content(batch), _make_copy_key([*_find_arrays(batch)]))
+        copy_key = _make_copy_key([*_find_arrays(batch)])
+        return ItemFacts(hash_content(batch), copy_key, named_patient=named_patient)
     inputs, targets = pair
+    low, high = inputs.aminmax()
     return ItemFacts(
         hash_content(batch),
         _make_copy_key([inputs]),
         _find_label(item, targets),
         _find_patient(item),
         tuple(inputs.shape[1:]),
-        *map(float, inputs.aminmax()),
+        float(low),
+        float(high),
+        named_patient,
     )
 
 

@@ -268,6 +268,17 @@ def test_held_out_patient_that_another_site_trains_on_is_refused(argument: str) 
         list_places(data=data, **{argument: held_out})
 
 
+def test_entry_patient_keeps_items_together_with_an_own_task() -> None:
+    items = [{"scan": torch.tensor([float(k)]), "patient": k // 4} for k in range(80)]
+    own = {"model": nn.Linear(1, 1), "train": count_items, "evaluate": count_items}
+    rows = list_places(data=items, topology=RING, monitor={"items": "max"}, **own)
+    assert len({(index // 4, twin, part) for _, index, twin, part in rows}) == 20
+
+
+def count_items(network: nn.Module, loader: Any, round: object = None) -> dict[str, int]:
+    return {"items": len(loader.dataset)}
+
+
 def test_item_that_two_sites_hold_is_never_both_trained_on_and_tested() -> None:
     rows = list_places(data={"north": draw(0, count=40), "south": draw(0, count=40)})
     assert len({(index, part) for _, index, _, part in rows}) == 40
