@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from p2pftl.core import events
+from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.policies.attacks.interfaces import ScriptedAttack, list_attackers
 from p2pftl.policies.robust import count_attackers_tolerated_by
 from p2pftl.reporting.results.formatting import format_count
@@ -43,6 +44,7 @@ class AttackImpactCheck:
         self._cloud_rule = cloud_rule
         self._suspicion = suspicion
         self._attack_rounds: set[tuple[str, int]] = set()
+        self._begun: set[int] = set()  # positions in `attacks`
         self._received_rounds: dict[tuple[str, str], int] = {}  # by receiver and attacker
         self._filtered: Counter[str] = Counter()  # by receiver, since its last merge
         self._merged_attacks: Counter[str] = Counter()  # by attacker
@@ -52,8 +54,10 @@ class AttackImpactCheck:
         if not self._attacks:
             return
         if isinstance(event, events.TrainingStarted):
-            if any(event.twin in item.twins and item.is_active(event.t) for item in self._attacks):
-                self._attack_rounds.add((event.twin, event.round))
+            for index, item in enumerate(self._attacks):
+                if event.twin in item.twins and item.is_active(event.t):
+                    self._attack_rounds.add((event.twin, event.round))
+                    self._begun.add(index)
         elif isinstance(event, events.MessageReceived) and event.sender in self._attackers:
             self._received_rounds[event.twin, event.sender] = event.round
         elif isinstance(event, events.UpdateRefused):
@@ -84,6 +88,16 @@ class AttackImpactCheck:
         if merged := [name for name in malicious if weights[name] > 0]:
             self._merged_attacks.update(merged)
             self._receivers.add(receiver)
+
+    def list_unused_attacks(self) -> list[str]:
+        """Describe each scripted attack during which none of its twins has trained."""
+        return [
+            f"the scripted attack {get_policy_name(item.attack)} of"
+            f" {abbreviate_names({*item.twins})} never took place: no round of theirs began in its"
+            f" time, from {item.at:g} s"
+            for index, item in enumerate(self._attacks)
+            if index not in self._begun
+        ]
 
     @property
     def reasons(self) -> list[str]:

@@ -13,12 +13,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from operator import itemgetter
 from statistics import fmean
 
 from p2pftl.core import codes
 from p2pftl.core.findings import Finding, Level, read_findings, sort_findings
 from p2pftl.core.utils.terminal_text import format_count, join_names
 from p2pftl.data.findings import classify_note
+from p2pftl.data.grouping import group_by
 from p2pftl.data.sources.listing import NO_PATIENTS_NAMED
 from p2pftl.reporting.results.chance import describe_chance_caveat, is_beyond_chance
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding, assess_site_confounding
@@ -320,6 +322,27 @@ def _list_network_notes(run: Evidence) -> list[str]:
     ]
 
 
+def _check_late_incidents(run: Evidence) -> Iterator[Finding]:
+    """Yield the incidents that the run ended before. It is grave if none of their kind began."""
+    state = run.state
+    if not state.ran_to_end or state.is_live:
+        return
+    last_round = max((row.round for row in state.local_twin_statuses), default=0)
+    for incidents, end, clock in (
+        (run.facts.incidents, state.now, "at {:.6g} s"),
+        (run.facts.round_incidents, last_round, "in round {:g}"),
+    ):
+        for kind, own in group_by(incidents, itemgetter("kind")).items():
+            if late := [one["at"] for one in own if one["at"] > end]:
+                text = (
+                    f"{len(late):,} of {format_count(len(own), f'scripted {kind} incident')} never"
+                    f" took place: the run ended {clock.format(end)}, and the next was due"
+                    f" {clock.format(min(late))}"
+                )
+                level = Level.WARNING if len(late) == len(own) else Level.NOTE
+                yield Finding(codes.AFTER_END_OF_RUN, level, text)
+
+
 # ---------------------------------------------------------------------- the list
 
 TEST_CHECKS: list[Check] = [
@@ -399,6 +422,7 @@ CHECKS: list[Check] = [
     # Exchange
     Rule(codes.PARTICIPANT_LOST, Level.WARNING, _describe_lost_twins),
     _check_missed_rounds,
+    _check_late_incidents,
     Rule(
         codes.MISSED_ROUNDS,
         Level.WARNING,

@@ -11,7 +11,7 @@ The *sources* of a model are the twins whose training has reached it, directly o
 
 Sources are *exact* if the events show all of this. A live node does not see what other sites merge,
 and a custom exchange may follow other rules. Only the direct senders count then, which gives a
-lower bound, and nobody is called unheard or separate.
+lower bound, and nobody is called unheard. Separate groups follow from the direct senders alone.
 """
 
 from __future__ import annotations
@@ -80,13 +80,14 @@ class InfluenceTracker:
         self._facts = facts
         self._exchange = facts.policies.get("exchange")
         self._sets = TwinSets([*sorted(facts.twins), CLOUD])
-        self._separation = SeparationTracker(self._sets)
+        self._separation = SeparationTracker(self._sets, _find_period(facts))
         self._models: defaultdict[str, _Model] = defaultdict(_Model)
         self._unmerged: defaultdict[tuple[str, str], list[_Message]] = defaultdict(list)
         self._replies: dict[str, int] = {}  # sources of the cloud's last model for each twin
         # The sources of trees' means, by round and members.
         self._means: dict[tuple[int, int], int] = {}
         self._trained = 0
+        self._has_senders = False
         self.gone: set[str] = set()
         is_observed = facts.live is None and self._exchange in (None, "tree")
         self.is_exact = is_observed or self._exchange == "records"
@@ -105,6 +106,8 @@ class InfluenceTracker:
                 self._add_merge(event)
             case events.CloudMerged():
                 self._add_cloud_merge(event)
+            case events.SecureSumAborted():
+                self._separation.add_attempt(event.t, event.twin)
             case events.CloudMissed() if self._is_cloud_down(event.t):
                 # The upload may have arrived just before, so that no message was lost.
                 self._separation.block_link(event.t, event.twin, CLOUD)
@@ -123,6 +126,12 @@ class InfluenceTracker:
     def knows_all_twins(self) -> bool:
         """Whether the exact sources of every twin are known."""
         return self._facts.has_partners and self.is_exact and self._facts.live is None
+
+    @property
+    def _knows_all_merges(self) -> bool:
+        """Whether the events show who merged whom. A custom exchange may name no senders."""
+        is_named = self.is_exact or self._has_senders
+        return self._facts.has_partners and self._facts.live is None and is_named
 
     def list_sources(self, twin: str) -> list[str]:
         """Return the twins that `twin` has learnt from, itself included if it has trained."""
@@ -144,7 +153,7 @@ class InfluenceTracker:
 
     def find_groups(self) -> list[list[str]]:
         """Return the separate groups in which the honest twins are known to end, or []."""
-        if not self.knows_all_twins:
+        if not self._knows_all_merges:
             return []
         honest = self._facts.twins.keys() - self._facts.attacks.keys()
         groups = self._separation.find_groups(honest, self.gone)
@@ -209,7 +218,7 @@ class InfluenceTracker:
             "is_exact": self.is_exact,
             "twins": twins,
             "unheard": self.list_unheard() if knows_all else None,
-            "groups": self.find_groups() if knows_all else None,
+            "groups": self.find_groups() if self._knows_all_merges else None,
         }
 
     def _get_sources(self, twin: str) -> int:
@@ -231,10 +240,10 @@ class InfluenceTracker:
         model.set_sources(event.round + 0.5, own | model.get_sources() | model.teachers)
 
     def _add_message(self, event: events.MessageSent) -> None:
-        if self._exchange == "records" or not self.is_exact:  # a record outlasts its link
+        if self._exchange == "records" or self._facts.live is not None:  # records outlast links
             return
         self._separation.add_message(event)
-        if event.arrives is None or self._exchange:
+        if event.arrives is None or self._exchange or not self.is_exact:
             return
         sources = self._models[event.twin].get_sources()
         if event.twin == CLOUD:
@@ -273,6 +282,9 @@ class InfluenceTracker:
                 senders = self._sets.pack(*event.weights)
         self._models[event.twin].set_sources(event.round + 1, sources)
         self._separation.add_merge(event.t, event.twin, senders)
+        self._has_senders |= bool(senders)
+        if event.weights or event.missing:
+            self._separation.add_attempt(event.t, event.twin)
         self._count_sources(event.twin)
 
     def _merge_messages(self, event: events.Merged) -> int:
@@ -323,6 +335,20 @@ class InfluenceTracker:
         return any(
             is_absent(one, end.twin, now, now) for incidents, now in clocks for one in incidents
         )
+
+
+def _find_period(facts: PlanInfo) -> int:
+    """Return the rounds in which a healthy run repeats its merges, or 0 if they vary."""
+    cloud = facts.cloud
+    is_regular = (
+        facts.policies.get("partners") in ("all", "none")
+        and facts.policies.get("exchange") in (None, "tree")
+        and facts.topology.get("static", True)
+        and not (cloud and "sampled" in cloud)
+    )
+    if not is_regular:
+        return 0
+    return cloud["every"] if cloud else 1
 
 
 def _keeps_own_model(event: events.Merged) -> bool:

@@ -72,7 +72,7 @@ def test_panel_draws_the_whole_curve_and_all_sites_give_the_final_scores(fractio
         assert f"16 of the {SITES} sites" in figure.title
         assert "all sites" not in figure.title
     assert {*run.curves[run.curves.split == "test"]["round"]} == {ROUNDS}
-    assert collect_run_result("fedavg", 1, load_run(run.path)).panel_metrics == {"site"}
+    assert "site" in collect_run_result("fedavg", 1, load_run(run.path)).panel_metrics
 
 
 def test_site_outside_the_panel_that_is_never_sampled_is_tested_once() -> None:

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from examples.own_exchange import RelaySum
 from p2pftl.core import events
+from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.cloud.robust import RobustCloud
 from p2pftl.policies.exchanges.tree import SpanningTree
@@ -85,7 +86,11 @@ def check_against_tracer(run: Toy) -> InfluenceTracker:
     is_custom = isinstance(run.settings.exchange, RelaySum)
     exchange = "RelaySum" if is_custom else "tree"
     facts = {
-        "policies": {"exchange": exchange} if run.settings.exchange else {},
+        "policies": {
+            "partners": get_policy_name(run.settings.partners),
+            **({"exchange": exchange} if run.settings.exchange else {}),
+        },
+        "cloud": run.settings.cloud and {"every": run.settings.cloud.every},
         "secure_aggregation": run.settings.secure_aggregation and {"k": 2},
         "incidents": run.simulated_network.timeline(),
         "round_incidents": run.simulated_network.describe_round_incidents(),
@@ -97,7 +102,7 @@ def check_against_tracer(run: Toy) -> InfluenceTracker:
     if is_custom:  # the run claims only a lower bound
         for name, row in zip(NAMES, holds, strict=True):
             assert {*tracker.list_sources(name)} - {name} <= {*names[row].tolist()}, name
-        assert not tracker.list_warnings()
+        assert not tracker.list_unheard()
         return tracker
     for name, row in zip(NAMES, holds, strict=True):
         assert {*tracker.list_sources(name)} - {name} == {*names[row].tolist()}, name
@@ -187,7 +192,7 @@ def test_partition_that_never_heals_is_named_although_all_were_heard(
 
 
 @pytest.mark.parametrize("unit", ["seconds", "rounds"])
-@pytest.mark.parametrize("method", ["gossip", "tree"])
+@pytest.mark.parametrize("method", ["gossip", "tree", "secure tree", slow("custom exchange")])
 @pytest.mark.parametrize(
     ("graph", "twin", "groups"), [("ring", "ct-03", 0), ("line", "ct-03", 2), ("star", "ct-01", 4)]
 )
@@ -196,6 +201,22 @@ def test_twin_that_leaves_separates_others_only_if_it_was_their_bridge(
 ) -> None:
     run = make_run(method, graph, incidents=[Leave(twin, 2, unit=unit)])
     assert len(check_against_tracer(run).find_groups()) == groups
+
+
+@pytest.mark.parametrize("method", ["secure tree", "secure fedavg"])
+def test_twins_are_separate_once_too_few_are_left_for_a_secure_sum(method: str) -> None:
+    run = make_run(
+        method, rounds=8, incidents=[Leave(name, 3, unit="rounds") for name in NAMES[2:]]
+    )
+    settings = replace(run.settings, secure_aggregation=SecureAggregation(3))
+    assert check_against_tracer(replace(run, settings=settings)).find_groups() == [
+        [name] for name in NAMES[:2]
+    ]
+
+
+@pytest.mark.parametrize("method", keep_fast(AVERAGES, "gossip", "secure tree"))
+def test_last_rounds_of_fine_tuning_do_not_split_the_network(method: str) -> None:
+    assert not check_against_tracer(make_run(method, rounds=8, fine_tune=4)).find_groups()
 
 
 @pytest.mark.parametrize("method", ["gossip", "push-sum"])

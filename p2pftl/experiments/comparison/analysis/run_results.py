@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -131,7 +131,7 @@ class RunResult:
         headline: the metric of the run's headline
         benefit: each site's scores with and without the others, as in summary.json
         labelled_patients: number of each twin's training and validation patients
-        panel_metrics: the metrics whose `evaluations` are measured on a panel of sites
+        panel_metrics: the metrics whose `evaluations` are measured on a panel of sites or twins
     """
 
     variant: str
@@ -286,7 +286,9 @@ def collect_run_result(
         partial_scores=average_scores_over_twins(test_scores, facts.data.get("test_patients", ())),
         suspects=frozenset(record.state.suspicion.suspects),
         panel_metrics=frozenset(
-            metric.key for metric in record.metrics if facts.panel_sites and not metric.test
+            metric.key
+            for metric in record.metrics
+            if facts.panel or (facts.panel_sites and not metric.test)
         ),
         epsilon=record.state.epsilon,
         findings=[record.findings],
@@ -367,10 +369,11 @@ def list_metrics_for_tables(measured: MetricSet) -> MetricSet:
 
 
 def _average_evaluations(curves: Curves, history: RunHistory) -> list[RoundScore]:
-    """Return the mean over the twins for each round in which at least half of them were scored.
+    """Return the mean over the twins for each round in which half of those left were scored.
 
-    Where twins sleep, each round's sample stands for all. If a round was repeated after a restart,
-    its last result counts.
+    A twin that is absent or has left counts with its latest score, as it does in the tables. Where
+    twins sleep, each round's sample stands for all. If a round was repeated after a restart, its
+    last result counts.
     """
     rounds: dict[int, dict[str, CurvePoint]] = defaultdict(dict)
     for twin, points in curves.items():
@@ -378,14 +381,19 @@ def _average_evaluations(curves: Curves, history: RunHistory) -> list[RoundScore
             rounds[point.round][twin] = point
     total_steps = [0, *accumulate(training.steps for training in history.trainings)]
     evaluations = []
+    last_rounds = sorted(max(point.round for point in points) for points in curves.values())
+    has_sleepers = history.last_state.facts.has_sleepers
+    latest: dict[str, CurvePoint] = {}
     for number, scored in sorted(rounds.items()):
-        if 2 * len(scored) < len(curves) and not history.last_state.facts.has_sleepers:
+        latest = scored if has_sleepers else latest | scored
+        remaining = len(last_rounds) - bisect_left(last_rounds, number)
+        if 2 * len(scored) < remaining and not has_sleepers:
             continue
         # Costs are accumulated up to the time at which the round's last twin was scored.
         t = max(point.t for point in scored.values())
         index = bisect_right(history.bytes_over_time, t, key=itemgetter(0))
         bytes_sent = history.bytes_over_time[index - 1][1] if index else 0
-        mean = fmean(point.value for point in scored.values())
+        mean = fmean(point.value for point in latest.values())
         steps = total_steps[bisect_right(history.trainings, t, key=attrgetter("t"))]
         twins = max(1, len(history.last_state.rows))
         evaluations.append(RoundScore(number, t, float(bytes_sent), mean, steps / twins))

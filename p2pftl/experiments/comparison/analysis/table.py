@@ -196,6 +196,11 @@ class ComparisonResults:
     def synthetic(self) -> bool:
         return any(run.synthetic for run in self.runs)
 
+    def describe_curve_twins(self) -> str:
+        """Say which twins the learning curves show. Large runs score a panel between the rounds."""
+        has_panel = any(run.panel_metrics for run in self.runs)
+        return f"a random panel of {self.selected_twins}" if has_panel else str(self.selected_twins)
+
     def describe_scope(self, key: str) -> str:
         """Describe which models a metric scores on which patients."""
         test = self.metrics[key].test
