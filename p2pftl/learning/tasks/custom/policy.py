@@ -73,7 +73,9 @@ class CustomTask(TaskPolicy):
 
     @property
     def requires(self) -> tuple[Requires, ...]:
-        fix = "name your function train(network, loader, round) here, or in Python pass train="
+        fix = (
+            "name your function train(network, loader, round) in training.function, or pass train="
+        )
         return (
             Requires("training.function", bool, _UNKNOWN_INPUTS, fix),
             Requires(
