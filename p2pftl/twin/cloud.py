@@ -466,9 +466,8 @@ class Cloud:
         """Return the uploads that pass the update filter, and report each rejected upload."""
         # A strategy with clusters needs the models that disagree with the majority.
         is_strict = self.settings.has_strict_filter and not self.coordinator.forms_clusters
-        refused = filter_uploads(
-            uploads, self.settings, self.layout, self.initial, is_strict=is_strict
-        )
+        initial = None if self.coordinator.forms_clusters else self.initial
+        refused = filter_uploads(uploads, self.settings, self.layout, initial, is_strict=is_strict)
         for name, reason in sorted(refused.items()):
             number = self.uploads[name].header.round
             self._outputs.append(

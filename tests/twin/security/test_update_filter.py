@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
+import numpy as np
 import pytest
 
 from p2pftl.core.params import Vector, gather_ranges
@@ -76,11 +77,26 @@ def test_update_filter_flags_no_outlier_without_clear_majority() -> None:
 
 
 @pytest.mark.parametrize("own", [OWN, None])
-def test_plain_filter_rejects_only_absurdly_large_models(own: Vector | None) -> None:
+def test_plain_filter_rejects_only_inverted_and_absurdly_large_models(own: Vector | None) -> None:
     forged = [-OWN, draw(9), 0 * OWN, 30 * OWN, 1e5 * OWN, 1e37 * OWN]
     reasons = update_filter(*HONEST, *forged, own=own, is_strict=False)
-    assert reasons == [""] * 8 + [TOO_LARGE] * 2
+    assert reasons == [""] * 4 + [INVERTED] + [""] * 3 + [TOO_LARGE] * 2
     assert update_filter(1e5 * OWN, own=own, is_strict=False) == [TOO_LARGE]
+
+
+@pytest.mark.parametrize(
+    "initial",
+    [0 * INITIAL + 0.1, INITIAL * (np.arange(LAYOUT.size) < 18), 0 * INITIAL],
+    ids=["constant", "few", "zero"],
+)
+def test_plain_filter_accepts_an_inversion_that_training_can_give(initial: Vector) -> None:
+    assert update_filter(-5 * initial, own=initial, initial=initial, is_strict=False) == [""]
+
+
+def test_plain_filter_accepts_opposite_steps_of_sites_with_one_class_each() -> None:
+    for seed in range(10, 210):
+        step = draw(seed, 2.0)
+        assert update_filter(INITIAL - 25 * step, own=INITIAL + step, is_strict=False) == [""]
 
 
 def test_plain_filter_accepts_a_large_site_among_sites_that_hardly_left_zero() -> None:
