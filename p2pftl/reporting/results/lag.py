@@ -81,6 +81,12 @@ class LagTracker:
             case events.Revived() if twin != CLOUD:
                 self._counts[twin] = self._saved.get((twin, event.round), 0.0)
 
+    def forget_rounds_before(self, first: int) -> None:
+        """Drop the counts of old rounds, to which no twin or message can return."""
+        self._saved = {key: count for key, count in self._saved.items() if key[1] >= first}
+        self._sent = {key: count for key, count in self._sent.items() if key[1] >= first}
+        self._relayed = {key: count for key, count in self._relayed.items() if key[1] >= first}
+
     def find_twins_behind(self) -> set[str]:
         """Return the twins that lack the current model, through a fault or by design."""
         merged = {twin: self._merged_round[twin] for twin in self._final_counts}

@@ -39,6 +39,7 @@ from p2pftl.reporting.results.validation import (
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
 from p2pftl.twin.absence import SCRIPTED_ABSENCES, Cause
 
+KEPT_ROUNDS = 200  # of history, at least, in a run without a last round
 # Duplicate, stale and late messages are normal in a network, so they are counted but not announced.
 UNANNOUNCED_REFUSALS = frozenset(
     {codes.DUPLICATE_MESSAGE, codes.OLD_INCARNATION, codes.LATE_MESSAGE}
@@ -81,7 +82,7 @@ class ParticipantStatus:
         round: last round that it has finished, counted from 1
         loss_round: the round, counted from 0, whose training gave `loss`
         training: the loss and the further numbers of that training, by name
-        headline_scores: split -> every value of the headline metric so far
+        headline_scores: split -> the values of the headline metric, the latest last
         scored_after: split -> round of the last of these values, counted from 1
         best_scores: each model that was the best at its time, with the current best last
         metrics: split -> all metrics of the last evaluation
@@ -245,6 +246,7 @@ class RunState:
         self._latest_round = 0  # that any twin has finished, counted from 1
         self.notes: deque[StatusMessage] = deque(maxlen=64)
         self.note_count = 0
+        self._first_kept_round = 0
 
     def apply_event(self, event: Event) -> None:
         """Update the state with the next event."""
@@ -731,6 +733,20 @@ class RunState:
         self.has_merged |= event.heard > 0  # a custom exchange may report no weights
         self.fleet.save_totals(event.twin, event.round + 1)
         self._update_progress(row)
+        if self.runs_indefinitely and row.round > self._first_kept_round + 2 * KEPT_ROUNDS:
+            self._forget_rounds_before(row.round - KEPT_ROUNDS)
+
+    def _forget_rounds_before(self, first: int) -> None:
+        """Drop old history, because a node that learns from new studies may run for years."""
+        self._first_kept_round = first
+        self.lags.forget_rounds_before(first)
+        self.fleet.forget_rounds_before(first)
+        for history in self._validation, self._tests:
+            for round in sorted(history)[:-KEPT_ROUNDS]:
+                del history[round]
+        for row in self.rows.values():
+            for scores in row.best_scores, *row.headline_scores.values():
+                del scores[:-KEPT_ROUNDS]
 
     def _on_cloud_merged(self, event: events.CloudMerged) -> None:
         self.cloud_merges += 1

@@ -89,6 +89,12 @@ class ScannerFleet:
                 scanner.updates_withheld,
             )
 
+    def forget_rounds_before(self, first: int) -> None:
+        """Drop the saved counters of old rounds, to which no twin can return."""
+        for scanner in self.scanners.values():
+            saved = scanner.totals_by_round.items()
+            scanner.totals_by_round = {rounds: one for rounds, one in saved if rounds >= first}
+
     def restore_totals(self, twin: str, rounds: int) -> None:
         """Restore a twin's image and update counters to their values after `rounds` rounds.
 
