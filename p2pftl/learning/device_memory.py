@@ -26,11 +26,14 @@ def upload(values: Tensor | npt.NDArray[Any], device: torch.device) -> Tensor:
     """
     if device.type == "cpu":
         return values.cpu() if isinstance(values, Tensor) else torch.from_numpy(values)
-    if isinstance(values, Tensor):
-        return (values.pin_memory() if values.is_cpu else values).to(device, non_blocking=True)
-    dtype = torch.from_numpy(np.empty(0, values.dtype)).dtype
-    pinned = torch.empty(values.shape, dtype=dtype, pin_memory=True)
-    np.copyto(pinned.numpy(), values)  # torch takes no read-only array
+    if isinstance(values, np.ndarray):
+        dtype = torch.from_numpy(np.empty(0, values.dtype)).dtype
+        pinned = torch.empty(values.shape, dtype=dtype, pin_memory=True)
+        np.copyto(pinned.numpy(), values)  # torch takes no read-only array
+    elif values.is_cpu:  # `pin_memory` would refuse an expanded tensor
+        pinned = torch.empty_like(values, pin_memory=True).copy_(values)
+    else:
+        return values
     return pinned.to(device, non_blocking=True)
 
 

@@ -115,8 +115,6 @@ class StandInGpu(TorchFunctionMode):
             return _access_attribute(func, args)
         if name in _READS:
             self.waits += is_on_gpu(args[0])
-        if name == "pin_memory":
-            return _pin(args[0].clone())
         if options.pop("pin_memory", False):
             return _pin(func(*args, **options))
         if name == "numpy" and options.get("force"):

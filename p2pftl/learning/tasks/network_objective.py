@@ -210,7 +210,7 @@ class NetworkObjective(Objective):
         # Balanced softmax (Ren et al. 2020, https://arxiv.org/abs/2007.10740).
         if loss == "balanced":
             log_priors = compute_log_priors(self.list_sampled_labels(), outputs.shape[1])
-            outputs = outputs + upload(log_priors, outputs.device).to(outputs)
+            outputs = outputs + upload(torch.from_numpy(log_priors), outputs.device).to(outputs)
         compute = (
             loss.import_function() if isinstance(loss, UserFunction) else self.policy.compute_loss
         )
