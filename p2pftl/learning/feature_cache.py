@@ -13,7 +13,6 @@ does. A private network therefore runs on one image at a time, and has a disk ca
 from __future__ import annotations
 
 import hashlib
-import math
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -44,7 +43,6 @@ Rows = npt.NDArray[np.int64]
 
 TINY_IMAGE = 32  # pixels; the overhead of each call to a layer outweighs its arithmetic
 SMALL_IMAGE = 128  # pixels; larger images use a core well in small batches
-GPU_PIXELS = 64 * 224**2  # of a batch that keeps a large GPU busy, and fits into a small one
 FILE_ROWS = 128  # maximum number of images per cache file
 _MEGABYTE = 1_000_000
 
@@ -372,11 +370,9 @@ def _choose_batch(network: FlatModule, inputs: Tensor) -> int:
         return 1 if isinstance(network.module, GroupedNetwork) else 2
     side = getattr(network.module, "image_size", None)
     side = side if isinstance(side, int) else inputs.shape[-1]
-    if network.device.type != "cpu":
-        return min(FILE_ROWS, 2 ** int(math.log2(max(1, GPU_PIXELS / side**2))))
     if side <= TINY_IMAGE:
         return 32
-    return 16 if side <= SMALL_IMAGE else 4
+    return 16 if side <= SMALL_IMAGE or network.device.type != "cpu" else 4
 
 
 def _repeat_rows(inputs: Tensor, count: int) -> Tensor:

@@ -99,7 +99,7 @@ def iterate_outputs(
     rows = np.arange(len(view))
     batches = batches or (rows[part] for part in view.cohort.split_for_inference())
     for features in layers.iterate_features(view, batches):
-        yield network.forward_recorded(features, layers.depth)
+        yield network.forward_from(features, layers.depth)
 
 
 def pool_outputs(outputs: Tensor, cohort: Cohort) -> Tensor:

@@ -31,13 +31,11 @@ from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import ComputeSettings
 from p2pftl.learning.distillation.extension import (
     extend_layout,
-    has_extra_parameters,
     strip_extra_layout,
 )
 from p2pftl.learning.lda.class_statistics import get_last_weight_shape
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.tasks.model_info import NetworkInfo, inspect_network
-from p2pftl.learning.transfer import Transfer
 from p2pftl.policies.attacks.script import describe_attacks
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import describe_devices, list_faults_without_image_effect
@@ -104,7 +102,6 @@ class Plan(Federation):
         compute_device: the device that `compute` selects on the machine that made the plan
         device_note: why the GPU of that machine is not used, or ""
         number_types: the names of the network's floating-point types other than float32
-        unrecorded: why the network or its loop rules out CUDA graphs, or ""
         devices: description of each twin's simulated scanner, empty if `device` is not set
         projection: the projection applied to embeddings for private class statistics. None without
             private statistics, and in a preview.
@@ -120,7 +117,6 @@ class Plan(Federation):
     compute_device: str = "cpu"
     device_note: str = ""
     number_types: tuple[str, ...] = ()
-    unrecorded: str = ""
     projection: Projection | None = None
     own_networks: Mapping[str, NetworkInfo] = field(default_factory=dict)
 
@@ -310,8 +306,6 @@ class Plan(Federation):
         if "float64" in self.number_types:
             note = "twins train float64 weights exactly, and send and save them as float32"
             facts["notes"] = [*facts.get("notes", ()), note]
-        if self.compute_device == "cuda" and not scenario.sends_statistics_once:
-            facts["unrecorded"] = self._explain_unrecorded()
         if settings := scenario.task.describe_settings():
             facts["settings"] = settings
         if extra_parameters := self.layout.size - layout.size:
@@ -321,21 +315,6 @@ class Plan(Federation):
         if policy := scenario.public_predictions:
             facts["public_images"] = policy.origin
         return facts
-
-    def _explain_unrecorded(self) -> str:
-        """Return why a GPU trains without CUDA graphs, or "" if it uses them."""
-        scenario = self.scenario
-        training = scenario.training
-        knowledge = scenario.knowledge
-        if self.privacy:
-            return "DP-SGD needs the gradient of each patient"
-        adds_terms = training.proximal or type(scenario.transfer).loss is not Transfer.loss
-        distils = knowledge and not (
-            knowledge.has_closed_form_head or has_extra_parameters(knowledge)
-        )
-        if adds_terms or distils or scenario.algorithm or training.drift_correction:
-            return "a policy takes part in each step"
-        return self.unrecorded
 
     def _describe_networks(self) -> PlannedModelInfo:
         """Return what holds for all of several unlike networks. Each twin's facts have the rest."""

@@ -1,4 +1,4 @@
-"""Run every task on a real GPU, and compare with the CPU and with a run without CUDA graphs."""
+"""Run every task on a real GPU, and compare with the CPU."""
 
 import warnings
 
@@ -10,10 +10,9 @@ from safetensors.numpy import load
 from p2pftl.core import codes
 from p2pftl.learning import device_memory
 from p2pftl.learning.math_settings import FULL_FLOAT32
-from p2pftl.learning.networks import recording
 from p2pftl.learning.networks.flat_module import FlatModule
-from tests.support.experiments.device_runs import NETWORK, run_on
-from tests.support.experiments.task_cases import BASE, CASES, OWN, SGD, predict, write_new_image
+from tests.support.experiments.device_runs import run_on
+from tests.support.experiments.task_cases import BASE, CASES, SGD, predict, write_new_image
 from tests.support.hub import save_timm_model
 from tests.support.runs import run_locally, write_scenario
 
@@ -22,15 +21,6 @@ pytestmark = pytest.mark.gpu
 # A GPU draws other dropout masks and other samples of boxes. Adam's first steps have the size of
 # the learning rate even where a gradient is only rounding.
 ROUGH = ("own-network", "mobilenet", "fedmd", "detection", "adam", "lora", "segmentation")
-
-
-@pytest.fixture
-def replays(monkeypatch):
-    """Gets an entry for each replay of a CUDA graph."""
-    seen = []
-    replay = torch.cuda.CUDAGraph.replay
-    monkeypatch.setattr(torch.cuda.CUDAGraph, "replay", lambda one: seen.append(1) or replay(one))
-    return seen
 
 
 def lengthen(changes, steps=5):
@@ -56,18 +46,11 @@ def test_gpu_gives_the_results_of_the_cpu(folder, monkeypatch, case):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_graphs_and_kept_data_change_no_bit_and_are_used_as_planned(
-    folder, monkeypatch, replays, case
-):
+def test_data_that_stay_on_the_gpu_change_no_bit(folder, monkeypatch, case):
     save_timm_model(folder / "tiny")
     fast = run_on("cuda", folder, lengthen(CASES[case]))
-    if fast.events()[0].facts["model"].get("unrecorded") == "":
-        assert replays
-    monkeypatch.setattr(recording, "MAX_RECORDINGS", 0)
     monkeypatch.setattr(device_memory, "MAX_SHARE", 0)
-    replays.clear()
     plain = run_locally(folder / "device.yaml", "-q", out=folder / "plain")
-    assert not replays
     assert fast.parameters == plain.parameters != {}
     assert fast.summary["mean"] == plain.summary["mean"]
 
@@ -87,14 +70,6 @@ def test_further_steps_add_no_wait_for_the_gpu(folder, case):
         (folder / str(steps)).mkdir()
         (folder / str(steps) / "a.npz").symlink_to(folder / "a.npz")
     assert count_waits(10) >= count_waits(20) > 0
-
-
-def test_layer_that_reads_a_value_trains_without_graphs(folder, monkeypatch, replays):
-    (folder / "network.py").write_text(NETWORK.replace("Norm2d(4)", "Norm2d(4, momentum=None)"))
-    tried = run_on("cuda", folder, lengthen(OWN))
-    assert not replays
-    monkeypatch.setattr(recording, "MAX_RECORDINGS", 0)
-    assert tried.parameters == run_locally(folder / "device.yaml", out=folder / "plain").parameters
 
 
 def test_run_out_of_gpu_memory_says_so_and_leaves_the_gpu_usable(folder):

@@ -4,7 +4,7 @@ A `torch.overrides.TorchFunctionMode` marks the storage of every tensor that is 
 computed from such a tensor, so views, parameters and `.data` follow as they do on a GPU. The meta
 device has no values, and fake tensors and PrivateUse1 backends in Python are private APIs.
 
-It shows nothing of CUDA's kernels: their rounding, memory, speed, autocast and graphs. It acts in
+It shows nothing of CUDA's kernels: their rounding, memory, speed, and autocast. It acts in
 one thread, and checks no devices within a backward pass.
 """
 

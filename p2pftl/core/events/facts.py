@@ -81,7 +81,6 @@ class PlannedModelInfo(TypedDict, total=False):
         is_linear_probe: whether only a head is trained on pretrained features, and should converge
         settings: the keys of the task that follow from the data, with their values
         public_images: number, origin and checksum of the images whose predictions twins send
-        unrecorded: why training uses no CUDA graphs, or "" if it does; absent on the CPU
     """
 
     backbone: str
@@ -97,7 +96,6 @@ class PlannedModelInfo(TypedDict, total=False):
     is_linear_probe: bool
     settings: str
     public_images: str
-    unrecorded: str
 
 
 class LossLimit(TypedDict):

@@ -29,7 +29,6 @@ from p2pftl.learning.networks.deep_supervision import DeepSupervisionOutputs
 from p2pftl.learning.networks.isolation import discard_state_changes
 from p2pftl.learning.networks.number_types import NumberTypes
 from p2pftl.learning.networks.precision import autocast_compute
-from p2pftl.learning.networks.recording import PassRecorder
 from p2pftl.learning.networks.structure import GroupedNetwork, NetworkStructure, SelectOutputs
 
 CPU_FP32 = ComputeSettings(precision="fp32", device="cpu")
@@ -177,22 +176,6 @@ class FlatModule:
         """
         with use_math(self.math):
             return self._forward_from(values, depth)
-
-    def forward_recorded(self, values: Tensor, depth: int) -> Any:
-        """Run `forward_from`, on a GPU by replaying CUDA graphs where `recorder` has them.
-
-        The outputs allow one backward pass, before the next call. It adds to `grad`.
-        """
-        if self.device.type == "cpu":
-            return self.forward_from(values, depth)
-        forward = partial(self._forward_from, depth=depth)
-        with use_math(self.math):
-            return self.recorder.run(forward, values, (depth, self.compute, self.math))
-
-    @cached_property
-    def recorder(self) -> PassRecorder:
-        """The CUDA graphs of this network."""
-        return PassRecorder(nn.ModuleList([self.preprocess or nn.Identity(), self.module]))
 
     def _forward_from(self, values: Tensor, depth: int) -> Any:
         values, covariates = split_covariates(values, self.covariates)

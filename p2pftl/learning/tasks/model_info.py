@@ -47,7 +47,6 @@ class NetworkInfo:
         compute_device: the device that `compute` selects on this machine
         device_note: why this machine's GPU is not used, or ""
         number_types: the names of the network's floating-point types other than float32
-        unrecorded: why a GPU trains without CUDA graphs, or "" if it uses them
     """
 
     layout: ParameterLayout
@@ -57,7 +56,6 @@ class NetworkInfo:
     compute_device: str
     device_note: str
     number_types: tuple[str, ...] = ()
-    unrecorded: str = ""
 
 
 def inspect_network(
@@ -123,14 +121,7 @@ def inspect_network(
     layout = extend_layout(layout, data.model, knowledge)
     device = resolve_device_name(compute.device)
     note = explain_cpu_fallback(compute.device)
-    unrecorded = "the task has its own training step"
-    if training_config.function:
-        unrecorded = "your own function trains"
-    elif network is not None and not task.is_detector:
-        unrecorded = network.recorder.obstacle
-    return NetworkInfo(
-        layout, compute, normalisation, has_constants, device, note, number_types, unrecorded
-    )
+    return NetworkInfo(layout, compute, normalisation, has_constants, device, note, number_types)
 
 
 def _check_training_step(data: DataShape) -> None:

@@ -191,14 +191,13 @@ class NetworkObjective(Objective):
         # With batch size 1, batch statistics would normalise away the image's brightness.
         if len(batch.inputs) == 1 and self._takes_images:
             self.network.freeze_norm_statistics()
-        forward = self.network.forward_recorded if self.may_replay else self.network.forward_from
         try:
-            return forward(batch.inputs, batch.depth)
+            return self.network.forward_from(batch.inputs, batch.depth)
         except ValueError:
             if len(batch.inputs) > 1:
                 raise
             self.network.freeze_norm_statistics()  # a single value has no variance
-            return forward(batch.inputs, batch.depth)
+            return self.network.forward_from(batch.inputs, batch.depth)
 
     def list_sampled_labels(self) -> npt.NDArray[np.int64]:
         """Return labels whose class frequencies match those of the training batches."""

@@ -149,8 +149,6 @@ def _list_overview(
         yield "sites", confounding.describe("is measured by the run")
     if "backbone" in facts.model:
         yield "model", _describe_model(facts)
-    if (reason := facts.model.get("unrecorded")) is not None:
-        yield "CUDA graphs", f"none, because {reason}" if reason else "replay the training steps"
     for key in ("network", "training"):
         twins = list(facts.twins.items())[:MAX_PLAN_TWINS]
         if lines := [f"{name}: {text}" for name, twin in twins if (text := getattr(twin, key))]:
