@@ -129,6 +129,7 @@ nav:
       - reference/scores.md
       - reference/model-files.md
       - reference/run-folder.md
+      - reference/formats.md
       - reference/api.md
       - reference/policies.md
       - reference/model-card.md

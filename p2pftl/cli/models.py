@@ -12,6 +12,7 @@ import typer
 from p2pftl.cli.options import Trust, option
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.formats.runs import EVALUATION
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.csv_cells import unescape_formula
 from p2pftl.core.utils.progress import track_activity
@@ -152,7 +153,7 @@ def evaluate(
         print_text(line)
     try:
         page.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(figures, serialize_summary(document), mode=0o600)
+        write_atomically(figures, serialize_summary(EVALUATION.stamp(document)), mode=0o600)
         write_atomically(page, evaluation_report.render_evaluation_report(document), mode=0o600)
     except OSError as error:
         raise make_write_error(page, error) from None

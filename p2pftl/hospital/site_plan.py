@@ -53,9 +53,9 @@ from p2pftl.hospital.received import (
 from p2pftl.hospital.site_split import split_patients
 from p2pftl.scenario.federation import Federation, check_colour_is_declared, drop_unused_settings
 from p2pftl.scenario.load import list_setting_findings
+from p2pftl.scenario.parsing.conversion import convert_scenario
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import Plan, build_plan_from_federation
-from p2pftl.scenario.removed_keys import drop_removed_keys
 from p2pftl.scenario.schema import Scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.simulation.interfaces import TorchProcessRunner
@@ -302,7 +302,7 @@ def read_extracted_terms(run: Path) -> tuple[dict[str, Any], Path]:
         fix = "run p2pftl site check NAME.federation"
         raise UsageError(codes.INVALID_SITE, problem, where=str(run), fix=fix)
     document = parse_yaml(path.read_text(encoding="utf-8"), str(path))
-    return drop_removed_keys(document).value, path
+    return convert_scenario(document).value, path
 
 
 def load_twin_data(

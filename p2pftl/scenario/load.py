@@ -41,6 +41,7 @@ from p2pftl.scenario.methods import (
     list_swapped_policies,
     switch_method,
 )
+from p2pftl.scenario.parsing.conversion import convert_scenario
 from p2pftl.scenario.parsing.error_messages import (
     explain_validation_error,
     format_key_path,
@@ -67,7 +68,6 @@ from p2pftl.scenario.parsing.validation import (
 )
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, read_document
 from p2pftl.scenario.pretraining import adapt_data_settings_to_model, choose_default_embeddings
-from p2pftl.scenario.removed_keys import drop_removed_keys
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.source_task import find_source_conflicts, prepare_source_scenario
 
@@ -409,7 +409,7 @@ def _check_scenario(
     document: Document, path: Path, suffix: str, skip_source_task: bool
 ) -> Scenario:
     """Build and validate a scenario from parsed YAML. `suffix` is added to its name."""
-    document = drop_removed_keys(expand_data_paths(document))
+    document = expand_data_paths(convert_scenario(document))
     value = {"name": _derive_name(path), **document.value}
     if suffix:
         value = {key: part for key, part in value.items() if key not in ("variants", "seeds")}

@@ -15,6 +15,7 @@ from pydantic import AfterValidator, WithJsonSchema
 
 from p2pftl.core import codes
 from p2pftl.core.events import SinkPolicy
+from p2pftl.core.formats.scenarios import SCENARIO
 from p2pftl.core.metrics import ImageMetric, Metric, MetricSet
 from p2pftl.core.plugins.policy_files import PolicyFile
 from p2pftl.core.plugins.registry import get_policy_name
@@ -80,7 +81,6 @@ from p2pftl.twin.interfaces import (
 from p2pftl.twin.security.section import SecuritySection
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 
-SCHEMA_VERSION = 1
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
@@ -92,16 +92,6 @@ def _check_name(name: str) -> str:
             "use at most 64 letters, digits, '.', '_' and '-', starting with a letter or digit",
         )
     return name
-
-
-def _check_version(version: int) -> int:
-    if version > SCHEMA_VERSION:
-        raise make_validation_error(
-            codes.NEWER_FORMAT,
-            f"the scenario needs a newer p2pftl; this release reads up to version {SCHEMA_VERSION}",
-            "upgrade p2pftl",
-        )
-    return version
 
 
 def _check_distinct_seeds(seeds: tuple[int, ...]) -> tuple[int, ...]:
@@ -280,9 +270,7 @@ class Scenario:
     seeds: Annotated[tuple[Seed, ...], Len(0, 1000), AfterValidator(_check_distinct_seeds)] = ()
     tune: Annotated[TuningSection, SectionField()] | None = None
     sinks: tuple[Annotated[SinkPolicy, PolicyField("sink")], ...] = ()
-    version: Annotated[
-        int, Ge(1), AfterValidator(_check_version), WithJsonSchema({"const": SCHEMA_VERSION})
-    ] = SCHEMA_VERSION
+    version: Annotated[int, Ge(1), WithJsonSchema({"const": SCENARIO.number})] = SCENARIO.number
     dropped_presets: tuple[tuple[str, str], ...] = field(
         default=(), compare=False, metadata={"key": False}
     )

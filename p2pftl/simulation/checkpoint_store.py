@@ -6,13 +6,14 @@ import errno
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, cast
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, describe_os_error
-from p2pftl.core.events import EVENT_TYPES, PrivacySpent
+from p2pftl.core.errors import CheckpointError, describe_os_error, relocate_errors
+from p2pftl.core.events import EVENT_TYPES, PrivacySpent, restore_event
+from p2pftl.core.formats.runs import EVENT_LOG
 from p2pftl.core.utils.atomic_write import make_private_folder, sync_folder, write_atomically
 from p2pftl.core.utils.state_codec import check_state_file, pack_state, unpack_state
 from p2pftl.learning.privacy.ledger import LEDGER_TYPES, LedgerContent, SimulatedLedger
@@ -237,7 +238,7 @@ class CheckpointHistory:
         Raises:
             CheckpointError: E509, if it cannot be written
         """
-        content = checkpoint.files, checkpoint.scheduler, checkpoint.progress
+        content = checkpoint.files, checkpoint.scheduler, checkpoint.progress, EVENT_LOG.number
         write_state_file(checkpoint.folder / CONTENTS_FILE, pack_state(content))
         with translate_disk_errors("a checkpoint"):
             # Older checkpoints may go only once this one would survive a power failure.
@@ -270,10 +271,9 @@ class CheckpointHistory:
         Raises:
             CheckpointError: E505 if another version of p2pftl wrote it
         """
-        types = RunProgress, SavedParticipant, SchedulerState, *EVENT_TYPES.values()
         for folder in reversed(self._list_folders()):
             try:
-                saved = Checkpoint(folder, *read_state_file(folder / CONTENTS_FILE, types))
+                saved = _read_contents(folder)
                 for file in set(saved.files.values()):
                     check_state_file(memoryview(_read_file(folder / file, "checkpoint")))
             except CheckpointError as error:
@@ -292,6 +292,19 @@ class CheckpointHistory:
 
     def _list_folders(self) -> list[Path]:
         return sorted(self.folder.glob(f"{GENERATION_PREFIX}[0-9]*"))
+
+
+def _read_contents(folder: Path) -> Checkpoint:
+    """Read a checkpoint's contents. Its last entry is the format of the events that it holds."""
+    file = folder / CONTENTS_FILE
+    types = RunProgress, SavedParticipant, SchedulerState
+    with relocate_errors(lambda where: where or str(file)):
+        files, scheduler, progress, *stated = unpack_state(
+            _read_file(file, "checkpoint"), types, raw=EVENT_TYPES
+        )
+        found = stated[0] if stated else 0
+        held = [(n, restore_event(kind, fields, found)) for n, (kind, fields) in scheduler.held]
+    return Checkpoint(folder, files, replace(scheduler, held=held), progress)
 
 
 def write_state_file(file: Path, pieces: Sequence[bytes | memoryview]) -> None:

@@ -6,12 +6,10 @@ import json
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
+from p2pftl.core.formats.scenarios import REMOVED_KEYS
 from p2pftl.hospital.site_plan import SCENARIO_ENTRY, TERMS_FOLDER, read_extracted_terms
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.removed_keys import REMOVED_KEYS
 from tests.support.scenario.scenario_text import Refusal, Write
 
 TASK_OF_SOURCE = {"volumes": "segmentation"}
@@ -48,11 +46,3 @@ def test_site_reads_terms_of_finished_experiment_without_removed_keys(tmp_path: 
     (tmp_path / TERMS_FOLDER).mkdir()
     (tmp_path / TERMS_FOLDER / SCENARIO_ENTRY).write_text("data: {use: images, folders: class}")
     assert read_extracted_terms(tmp_path)[0] == {"data": {"use": "images"}}
-
-
-def test_run_of_earlier_release_is_not_resumed(tmp_path: Path) -> None:
-    saved = "# resolved by p2pftl 0.4.0\nseed: 1\ntraining: {own_prior: true}\n"
-    (tmp_path / "scenario.yaml").write_text(saved)
-    result = CliRunner().invoke(app, ["run", "--resume", str(tmp_path)])
-    assert result.exit_code == 2
-    assert "E503" in result.output

@@ -211,7 +211,7 @@ def test_twin_checkpoint_with_newer_schema_version_is_rejected() -> None:
     crc = zlib.crc32(STATE_PREFIX.pack(STATE_MAGIC, 0, schema, len(head)) + head)
     newer = STATE_PREFIX.pack(STATE_MAGIC, crc, schema, len(head)) + head
     with pytest.raises(
-        CheckpointError, match=f"E505 .* schema {schema}, but this version reads {STATE_SCHEMA}"
+        CheckpointError, match=f"E505 .* format {schema} of a newer .* up to {STATE_SCHEMA}"
     ):
         TwinState.from_bytes(newer)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
+from typing import Any
 
 import msgpack
 
@@ -59,6 +60,7 @@ from p2pftl.core.events.scanner import DeviceLogged as DeviceLogged
 from p2pftl.core.events.scanner import StudiesArrived as StudiesArrived
 from p2pftl.core.events.scanner import StudiesWithdrawn as StudiesWithdrawn
 from p2pftl.core.events.scanner import UpdateWithheld as UpdateWithheld
+from p2pftl.core.formats.runs import DIGESTED_CONSTANTS, EVENT_LOG
 
 EVENT_TYPES: dict[str, type[Event]] = {kind.__name__: kind for kind in Event.__subclasses__()}
 
@@ -72,7 +74,17 @@ _DIGEST_FIELDS = {
 
 def pack_event(event: Event) -> bytes:
     """Return the canonical bytes of `event`: msgpack of [kind, {field: value}], keys sorted."""
-    return _pack_fields(event, _FIELDS[type(event)])
+    return _pack_fields(event, _FIELDS[type(event)], {})
+
+
+def restore_event(kind: str, content: dict[str, Any], found: int) -> Event:
+    """Build an event from its stored fields, which have the event log's format `found`.
+
+    Raises:
+        KeyError, TypeError: if the kind or a field is unknown
+    """
+    content = EVENT_LOG.convert(content, found, "", kind)
+    return EVENT_TYPES[kind](**content)
 
 
 def serialize_for_run_hash(event: Event, packed: bytes) -> bytes:
@@ -80,11 +92,14 @@ def serialize_for_run_hash(event: Event, packed: bytes) -> bytes:
     if isinstance(event, RoleChanged):
         return b""
     names = _DIGEST_FIELDS[type(event)]
-    return packed if names == _FIELDS[type(event)] else _pack_fields(event, names)
+    constants = DIGESTED_CONSTANTS.get(type(event).__name__, {})
+    if names == _FIELDS[type(event)] and not constants:
+        return packed
+    return _pack_fields(event, names, constants)
 
 
-def _pack_fields(event: Event, names: Sequence[str]) -> bytes:
-    content = {name: _sort_keys(getattr(event, name)) for name in names}
+def _pack_fields(event: Event, names: Sequence[str], constants: Mapping[str, object]) -> bytes:
+    content = _sort_keys({**constants, **{name: getattr(event, name) for name in names}})
     packed: bytes = msgpack.packb([type(event).__name__, content], use_bin_type=True)
     return packed
 

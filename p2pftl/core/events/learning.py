@@ -152,13 +152,11 @@ class PredictionsRecorded(Event):
     Attributes:
         classes: predicted class, one byte per image
         logits: of every class, as little-endian float32
-        probabilities: only in runs of version 0.2, which have no logits
     """
 
     round: int
     classes: bytes
     logits: bytes = b""
-    probabilities: bytes = b""
 
 
 def fits_prediction_limit(predictions: Mapping[str, bytes], twins: int) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from p2pftl.core.events.base import Event
+from p2pftl.core.formats.runs import EVENT_LOG
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,7 +24,9 @@ class RunPlanned(Event):
         data_notes: notes on data that the reader left out, changed or guessed
         data_checksum: `Catalogue.checksum`, for resuming
         setting_findings: the findings on how the scenario was read, as in summary.json
-        method: the method's name, followed by its swapped policies; "" before version 0.7.0
+        method: the method's name, followed by its swapped policies, or "" if it is not recorded
+        format: the format of the event log that begins with this event
+        releases: each release of p2pftl that has computed the run, with its first round
     """
 
     name: str
@@ -38,6 +41,8 @@ class RunPlanned(Event):
     data_checksum: str = field(default="", metadata={"digest": False})
     setting_findings: tuple[Mapping[str, Any], ...] = field(default=(), metadata={"digest": False})
     method: str = field(default="", metadata={"digest": False})
+    format: int = field(default=EVENT_LOG.number, metadata={"digest": False})
+    releases: tuple[tuple[str, int], ...] = field(default=(), metadata={"digest": False})
 
 
 @dataclass(frozen=True, kw_only=True)

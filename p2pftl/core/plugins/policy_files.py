@@ -33,6 +33,7 @@ from typing import Any, Self, cast
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, describe_os_error, suggest_name
+from p2pftl.core.formats.runs import ORIGINS
 from p2pftl.core.plugins.fingerprints import is_library
 from p2pftl.core.plugins.given_objects import GivenObject, find_given_object, list_given_objects
 from p2pftl.core.plugins.project_modules import (
@@ -305,7 +306,7 @@ def record_origins(files: Iterable[PolicyFile], folder: Path) -> None:
     }
     known = _read_origins(code_folder)
     if known | origins != known:
-        content = json.dumps(known | origins, indent=2).encode()
+        content = json.dumps(ORIGINS.stamp({"origins": known | origins}), indent=2).encode()
         write_atomically(code_folder / ORIGINS_FILE, content)
 
 
@@ -323,8 +324,8 @@ def ignore_origins() -> Iterator[None]:
 
 
 def _read_origins(code_folder: Path) -> dict[str, list[str]]:
-    with suppress(OSError, ValueError, AttributeError, TypeError):
-        origins = json.loads((code_folder / ORIGINS_FILE).read_bytes())
+    with suppress(OSError, ValueError, AttributeError, KeyError, TypeError):
+        origins = ORIGINS.read_json(code_folder / ORIGINS_FILE)["origins"]
         return {stem: [*map(str, places)] for stem, places in origins.items()}
     return {}
 

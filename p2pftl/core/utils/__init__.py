@@ -1,4 +1,4 @@
 """General utilities for files, random numbers, text and optional packages.
 
-May import `errors` and `codes`.
+May import `formats`, `errors` and `codes`.
 """

@@ -21,9 +21,10 @@ import numpy.typing as npt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
+from p2pftl.core.formats.runs import CHECKPOINT
 
 STATE_MAGIC = b"P2TS"
-STATE_SCHEMA = 13
+STATE_SCHEMA = CHECKPOINT.number
 STATE_PREFIX = struct.Struct(">4sIBI")
 ZERO_SCAN_CHUNK = 65_536
 VERSION_HINT = "use the version of p2pftl that wrote it"
@@ -56,13 +57,17 @@ def pack_state(value: Any) -> list[bytes | memoryview]:
 
 
 def unpack_state(
-    data: bytes | memoryview, types: Iterable[type] = (), keys: Iterable[str] | None = None
+    data: bytes | memoryview,
+    types: Iterable[type] = (),
+    keys: Iterable[str] | None = None,
+    raw: Iterable[str] = (),
 ) -> Any:
     """Return the value that `pack_state` serialized.
 
     Args:
         types: dataclasses that it may contain
         keys: for a mapping of dataclasses, the entries to read; `types` need not cover the others
+        raw: names of the dataclasses to return as (name, fields), for the caller to convert
 
     Raises:
         CheckpointError: E502 if it is damaged, E505 if it has another schema
@@ -71,7 +76,7 @@ def unpack_state(
     check_state_file(data)
     size = STATE_PREFIX.unpack_from(data)[3]
     body = data[STATE_PREFIX.size :]
-    known = {cls.__name__: cls for cls in types}
+    known: dict[str, type | None] = dict.fromkeys(raw) | {cls.__name__: cls for cls in types}
     try:
         head = body[:size]
         if keys is not None:
@@ -98,12 +103,7 @@ def check_state_file(data: memoryview) -> None:
         if magic == STATE_MAGIC and crc == _compute_checksum(
             prefix_without_crc, data[STATE_PREFIX.size :]
         ):
-            if schema != STATE_SCHEMA:
-                raise CheckpointError(
-                    codes.INCOMPATIBLE_VERSION,
-                    f"a saved state has schema {schema}, but this version reads {STATE_SCHEMA}",
-                    fix=VERSION_HINT,
-                )
+            CHECKPOINT.check(schema)
             return
     raise CheckpointError(
         codes.DAMAGED_STATE, "a saved state is damaged", fix="run the scenario again"
@@ -155,7 +155,9 @@ def _encode(value: Any, arrays: _ArrayWriter) -> Any:
     raise TypeError(f"a saved state cannot hold a {type(value).__name__}")
 
 
-def _unpack(head: bytes | memoryview, arrays: _ArrayReader, types: Mapping[str, type]) -> Any:
+def _unpack(
+    head: bytes | memoryview, arrays: _ArrayReader, types: Mapping[str, type | None]
+) -> Any:
     def decode_extension_type(code: int, packed: bytes) -> Any:
         content = _unpack(packed, arrays, types)
         match code:
@@ -169,7 +171,8 @@ def _unpack(head: bytes | memoryview, arrays: _ArrayReader, types: Mapping[str, 
                 return arrays.restore_array(content)
             case _ExtensionCode.DATACLASS:
                 name, values = content
-                return types[name](**values)
+                kind = types[name]
+                return kind(**values) if kind else (name, values)
         raise ValueError(f"unknown msgpack extension code {code}")
 
     return msgpack.unpackb(head, ext_hook=decode_extension_type, strict_map_key=False)

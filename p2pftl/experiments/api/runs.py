@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -24,7 +24,7 @@ from p2pftl.reporting.results import event_log
 from p2pftl.reporting.results.evaluation.headline import Headline, read_headline_score
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.formatting import format_count
-from p2pftl.reporting.results.summary import SUMMARY_FILE, read_metrics
+from p2pftl.reporting.results.summary import SUMMARY_FILE, read_metrics, read_summary
 from p2pftl.reporting.results.table import Table
 
 if TYPE_CHECKING:
@@ -36,18 +36,16 @@ def open(path: PathOrText) -> Run:
 
     Raises:
         CheckpointError: E501 if the folder has no summary, E502 if the summary is damaged or was
-            not written by p2pftl
+            not written by p2pftl, E505 if a newer release has written it
     """
     folder = Path(path).expanduser().absolute()
-    try:
-        content = (folder / SUMMARY_FILE).read_bytes()
-    except OSError, ValueError:
+    if not os.path.isfile(folder / SUMMARY_FILE):
         fix = "give the folder of a run that has ended or was interrupted"
         raise CheckpointError(
             codes.RUN_NOT_FOUND, f"the folder has no {SUMMARY_FILE}", where=str(path), fix=fix
-        ) from None
+        )
     try:
-        opened = Run(folder, json.loads(content))
+        opened = Run(folder, read_summary(folder))
         _tabulate_scores(opened.summary)  # fails now if a field that `Run` needs is missing
     except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         problem = f"{SUMMARY_FILE} is damaged, or was not written by a p2pftl run"

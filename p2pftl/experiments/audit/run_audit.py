@@ -20,6 +20,7 @@ from scipy.stats import norm
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError, describe_os_error
+from p2pftl.core.formats.runs import AUDIT
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.rng import make_generator
@@ -111,7 +112,7 @@ def audit_run(
     document["group"] = plan.catalogue.group
     document["notes"] = [*_list_notes(plan, document), *_list_message_notes(plan, document, views)]
     try:
-        write_atomically(run / AUDIT_FILE, json.dumps(document, indent=2) + "\n")
+        write_atomically(run / AUDIT_FILE, json.dumps(AUDIT.stamp(document), indent=2) + "\n")
     except OSError as error:
         problem = f"the audit file cannot be written ({describe_os_error(error)})"
         raise CheckpointError(

@@ -8,9 +8,16 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
-from p2pftl.core.events import Event, MergeRejected, RunFinished, SinkPolicy, TrainingRejected
+from p2pftl.core.events import (
+    Event,
+    MergeRejected,
+    RunFinished,
+    RunPlanned,
+    SinkPolicy,
+    TrainingRejected,
+)
 from p2pftl.core.plugins.policy_files import locate_error
-from p2pftl.reporting.results.event_log import EventRecorder
+from p2pftl.reporting.results.event_log import EventRecorder, continue_plan
 
 logger = logging.getLogger(__name__)
 
@@ -63,6 +70,8 @@ class EventDispatcher(SinkGroup):
         self.recorder = recorder
 
     def __call__(self, event: Event) -> None:
+        if isinstance(event, RunPlanned):
+            event = continue_plan(event, past=())  # names this release
         self.recorder(event)
         self.send(event)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import shlex
 import signal
@@ -249,7 +248,7 @@ def _format_results(
 
 def read_outcome(folder: Path, first_line: str) -> RunOutcome:
     """Read the outcome of an already finished run from its summary."""
-    document = json.loads((folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
+    document = summary.read_summary(folder)
     if document["status"] == "done":
         return RunOutcome(folder, [first_line])
     status = f"status degraded: {'; '.join(document.get('reasons', ()))}"

@@ -19,6 +19,8 @@ from typing import cast
 
 import numpy as np
 
+from p2pftl.core.formats.runs import PUBLIC_CHECK
+from p2pftl.core.formats.stored_format import FORMAT_KEY
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.experiments.runner.final_models import FrozenWeights, save_whole_model
@@ -75,7 +77,7 @@ def save_public_model(
     file = folder.parent / PUBLIC_CHECKS_FOLDER / f"{twin}.json"
     with translate_disk_errors("the check of the public model"):
         make_private_folder(file.parent)
-        write_atomically(file, json.dumps(asdict(check)))
+        write_atomically(file, json.dumps(PUBLIC_CHECK.stamp(asdict(check))))
 
 
 def list_public_model_warnings(run: Path) -> list[str]:
@@ -83,7 +85,9 @@ def list_public_model_warnings(run: Path) -> list[str]:
     checks = {}
     for file in sorted((run / PUBLIC_CHECKS_FOLDER).glob("*.json")):
         try:
-            checks[file.stem] = ChanceTestResult(**json.loads(file.read_bytes()))
+            stored = PUBLIC_CHECK.read_json(file)
+            del stored[FORMAT_KEY]
+            checks[file.stem] = ChanceTestResult(**stored)
         except OSError, TypeError, ValueError:
             checks[file.stem] = ChanceTestResult("unproven", f"{file} cannot be read")
     if not checks:

@@ -29,6 +29,7 @@ from typing import Any, Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.core.formats.sites import LEDGER, check_ledger_is_whole
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.core.utils.paths import is_regular_file
@@ -38,7 +39,7 @@ from p2pftl.hospital.ledger.restore_hold import (
     make_hold_error,
     read_hold_reason,
 )
-from p2pftl.hospital.ledger.site_files import CONSENTS_FOLDER, SiteFiles
+from p2pftl.hospital.ledger.site_files import SiteFiles
 
 logger = logging.getLogger(__name__)
 
@@ -48,9 +49,8 @@ LOCK_FILE = ".ledger.lock"
 MARKER_FILE = "has-ledger"
 STATE_VARIABLE = "XDG_STATE_HOME"
 
-_FORMAT = 1
 _SCHEMA = f"""
-PRAGMA user_version = {_FORMAT};
+PRAGMA user_version = {LEDGER.number};
 CREATE TABLE history (
     serial INTEGER PRIMARY KEY,      -- 0 names the site
     token BLOB NOT NULL,
@@ -84,8 +84,6 @@ CREATE TABLE decisions (
     kind TEXT NOT NULL, key TEXT NOT NULL, value TEXT NOT NULL, PRIMARY KEY (kind, key)
 ) WITHOUT ROWID;
 """
-# Version 0.4.0 kept decisions in these files. Ignoring them would undo the decisions.
-_OLD_FILES = (f"{CONSENTS_FOLDER}/*.declined", f"{CONSENTS_FOLDER}/*.members", "split.json")
 
 DecisionKind = Literal[
     "withdrawn",  # pseudonym of a patient in the study store
@@ -192,8 +190,7 @@ def open_transaction(site: SiteFiles, *, verify: bool = False) -> Iterator[Trans
             cannot be written, E513 if they cannot be locked, E505 if the site has another format,
             or any error of `make_ledger_backup_folder`
     """
-    if old_files := _list_old_files(site):
-        raise _make_format_error(old_files[0])
+    check_ledger_is_whole(site.folder)
     ledger = _find_ledger(site)
     copy = make_ledger_backup_folder(site) / LEDGER_FILE
     with _translate_errors(ledger, copy), ExitStack() as stack:
@@ -209,7 +206,8 @@ def open_transaction(site: SiteFiles, *, verify: bool = False) -> Iterator[Trans
 
 def read_decisions(site: SiteFiles, kind: DecisionKind) -> dict[str, str]:
     """Return a site's decisions of one kind by key. Errors are those of `open_transaction`."""
-    if not (has_ledger(site) or _list_old_files(site)):
+    check_ledger_is_whole(site.folder)
+    if not has_ledger(site):
         return {}
     with open_transaction(site) as ledger:
         return ledger.read_decisions(kind)
@@ -253,10 +251,6 @@ def check_not_restored(site: SiteFiles) -> None:
     """Raise E655 if the site was restored, and its operator has yet to confirm that."""
     if reason := detect_restore(site):
         raise make_hold_error(site, reason)
-
-
-def _list_old_files(site: SiteFiles) -> list[Path]:
-    return [file for pattern in _OLD_FILES for file in site.folder.glob(pattern)]
 
 
 def _find_ledger(site: SiteFiles) -> Path:
@@ -335,14 +329,17 @@ def _read_last_write(file: Path, owner: bytes, verify: bool) -> tuple[int, bytes
         return None
     with _connect(file) as database:
         try:
+            (found,) = database.execute("PRAGMA user_version").fetchone()
+            if found > LEDGER.number:  # its tables may differ, and must not be taken for damage
+                LEDGER.check(found, file)
             first = database.execute("SELECT token FROM history WHERE serial = 0").fetchone()
             last = database.execute("SELECT max(serial), token FROM history").fetchone()
             size = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
             is_whole = database.execute(size).fetchone()[0] <= file.stat().st_size
             if verify:
                 is_whole &= database.execute("PRAGMA quick_check").fetchone() == ("ok",)
-            if is_whole and database.execute("PRAGMA user_version").fetchone() != (_FORMAT,):
-                raise _make_format_error(file)
+            if is_whole:
+                LEDGER.check(found, file)
         except sqlite3.DatabaseError as error:
             if _is_damage(error):
                 return None
@@ -376,12 +373,6 @@ def _is_damage(error: Exception) -> bool:
     # SQLite reports a missing table as SQLITE_ERROR.
     kinds = sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR
     return isinstance(error, sqlite3.Error) and error.sqlite_errorcode & 0xFF in kinds
-
-
-def _make_format_error(file: Path) -> CheckpointError:
-    problem = "the site's privacy records were written by another version of p2pftl"
-    fix = "keep this file. If it is from version 0.4.0, open the site once with 0.5.0 to convert it"
-    return CheckpointError(codes.INCOMPATIBLE_VERSION, problem, where=str(file), fix=fix)
 
 
 def _refuse(file: Path, problem: str, fix: str) -> CheckpointError:

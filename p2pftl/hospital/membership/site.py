@@ -17,6 +17,8 @@ from pydantic import ValidationError
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.events import SinkPolicy
+from p2pftl.core.formats.sites import SITE_SETTINGS
+from p2pftl.core.formats.stored_format import find_number
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.hospital.connections import is_loopback
@@ -180,6 +182,7 @@ class SiteConfig:
         limits: privacy and security limits that no federation can override
         pacs: DICOM receiver for the twins with a `scanner`, null for none
         sinks: additional outputs for run events, such as tensorboard
+        format: the format of this file, which p2pftl writes
 
     Raises:
         UsageError: E640 if the settings are malformed or contradict each other
@@ -197,6 +200,7 @@ class SiteConfig:
     limits: Annotated[SiteLimits, SectionField()] = field(default_factory=SiteLimits)
     pacs: Annotated[PacsSettings, SectionField()] | None = None
     sinks: tuple[Annotated[SinkPolicy, PolicyField("sink")], ...] = ()
+    format: int = SITE_SETTINGS.number
 
     def __post_init__(self) -> None:
         names = (self.name, *self.via, *self.twins)
@@ -402,7 +406,7 @@ def create_site(
         P2pftlError: E601 if the folder is not empty, E640 for invalid settings, E510 if it cannot
             be written
     """
-    text = dump_yaml(settings) + _LIMITS_TEXT.format(
+    text = dump_yaml(SITE_SETTINGS.stamp(settings)) + _LIMITS_TEXT.format(
         share_profile=str(share_profile).lower(),
         share_scores=str(share_scores).lower(),
         allow_non_private=str(allow_non_private).lower(),
@@ -433,7 +437,8 @@ def open_site(folder: Path) -> Site:
     """Read the settings of a site.
 
     Raises:
-        P2pftlError: E640 if there is no site, E1xx for an error in `site.yaml`
+        P2pftlError: E640 if there is no site, E1xx for an error in `site.yaml`, E505 if a
+            newer release has written it
     """
     if not os.path.isfile(folder / SITE_FILE):
         fix = "run this where p2pftl site init ran, or name its folder with --site"
@@ -449,8 +454,9 @@ def _refuse_unwritable(path: Path, error: OSError) -> UsageError:
 
 
 def _parse_config(document: Document, folder: Path) -> SiteConfig:
+    values = SITE_SETTINGS.convert(document.value, find_number(document.value), folder / SITE_FILE)
     try:
-        config: SiteConfig = parse_dataclass(SiteConfig, document.value, folder.absolute())
+        config: SiteConfig = parse_dataclass(SiteConfig, values, folder.absolute())
     except ValidationError as error:
         raise explain_validation_error(error, document) from None
     return config

@@ -20,12 +20,12 @@ from typing import Any, NotRequired, TypedDict
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError, describe_os_error
+from p2pftl.core.formats.sites import MONITOR_STORE, find_monitor_number
 from p2pftl.hospital.readers.irradiation import SeriesSummary
 from p2pftl.hospital.readers.rdsr import DoseReport
 from p2pftl.scanner.header_text import HashSalt
 from p2pftl.scanner.state.text_view import STORE_FILE
 
-STORE_FORMAT = b"4"
 # stage of a series: images arriving, configuration recorded, exposure recorded
 SERIES_OPEN = 0
 SERIES_DESCRIBED = 1
@@ -234,9 +234,9 @@ class IngestStore:
                     db.execute(statement)
                 db.executemany(
                     "INSERT INTO meta VALUES (?, ?)",
-                    [("format", STORE_FORMAT), ("key", secrets.token_bytes(32))],
+                    [("format", b"%d" % MONITOR_STORE.number), ("key", secrets.token_bytes(32))],
                 )
-            stored_format = db.execute("SELECT value FROM meta WHERE name = 'format'").fetchone()
+            MONITOR_STORE.convert(db, find_monitor_number(db), where)
         except sqlite3.OperationalError as failure:
             if "locked" in str(failure):
                 problem = "another process is using the output folder"
@@ -250,12 +250,7 @@ class IngestStore:
         except OSError as failure:
             problem = f"the folder cannot be written ({describe_os_error(failure)})"
             raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=where, fix=move) from None
-        # Version 0.4.0 wrote the same format number, but did not record the study of a key.
-        has_studies = len(db.execute("PRAGMA table_info(seen)").fetchall()) > 1
-        if stored_format and bytes(stored_format[0]) == STORE_FORMAT and has_studies:
-            return db
-        problem = f"{STORE_FILE} was written by another version of p2pftl"
-        raise CheckpointError(codes.INCOMPATIBLE_VERSION, problem, where=where, fix=restart)
+        return db
 
     # ------------------------------------------------------------------ images and files
 

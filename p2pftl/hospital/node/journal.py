@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pftl.core import events
-from p2pftl.core.errors import CheckpointError
+from p2pftl.core.formats.stored_format import suppress_damage
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.experiments.runner.event_sinks import EventSink, SinkGroup
 from p2pftl.hospital.node.append_log import AppendLog
@@ -25,7 +25,7 @@ class EventJournal(SinkGroup):
         earlier: the events of earlier starts, except `RunPlanned` and `RunFinished`
 
     Raises:
-        CheckpointError: E509 if the disk is full
+        CheckpointError: E509 if the disk is full, E505 if a newer release has written the log
     """
 
     def __init__(
@@ -33,11 +33,14 @@ class EventJournal(SinkGroup):
     ) -> None:
         super().__init__(sinks)
         file = folder / event_log.EVENTS_FILE
-        past = []
-        with suppress(CheckpointError):  # no file yet, or a power failure has damaged its end
+        stored = []
+        with suppress_damage():  # no file yet, or a power failure has damaged its end
             for entry in event_log.read_events(file):
-                if not isinstance(entry[1], events.RunPlanned | events.RunFinished):
-                    past.append(entry)  # noqa: PERF401
+                stored.append(entry)  # noqa: PERF402
+        planned = event_log.continue_plan(planned, (event for _, event in stored))
+        past = [
+            one for one in stored if not isinstance(one[1], events.RunPlanned | events.RunFinished)
+        ]
         self.earlier = [event for _, event in past]
         self._digest = event_log.EventDigest()
         self._log = AppendLog(file)
@@ -45,6 +48,7 @@ class EventJournal(SinkGroup):
         # Rewrite the file, because a killed node may have left a truncated event at its end.
         entries = [self._pack(event, wall) for wall, event in [(0.0, planned), *past]]
         with translate_disk_errors("the events"):
+            event_log.keep_original_log(file)
             write_atomically(file, entries, mode=0o600)
         self.send(planned)
         for event in self.earlier:

@@ -32,6 +32,7 @@ from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
+from p2pftl.core.formats.sites import PACS_INDEX, find_index_number
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.data.issuers import simplify_issuer
 from p2pftl.hospital.pacs.patient_keys import ID_LENGTH, PATIENT_LABEL, remove_issuer_suffix
@@ -347,12 +348,11 @@ class StudyStore:
             self._db.create_function("this_experiment", 0, lambda: experiment, deterministic=True)
             # Without secure_delete, the rows of a withdrawn patient would stay in free pages.
             self._db.execute("PRAGMA secure_delete = ON")
-            tables = {name for (name,) in self.query("SELECT name FROM sqlite_master")}
-            if tables and "uses" not in tables:  # all its studies would count as unused
-                problem = "the index of the received studies is from p2pftl 0.4.0 or earlier"
-                fix = "keep the index, and open the site once with version 0.5.0 to convert it"
-                where = str(self.folder)
-                raise CheckpointError(codes.INCOMPATIBLE_VERSION, problem, where=where, fix=fix)
+            if self.query("PRAGMA user_version")[0][0] != PACS_INDEX.number:
+                with self.transaction():
+                    found = find_index_number(self._db)
+                    PACS_INDEX.convert(self._db, found, self.folder / "index.sqlite")
+                    self._db.execute(f"PRAGMA user_version = {PACS_INDEX.number}")
             self._db.executescript(f"BEGIN; {_SCHEMA} COMMIT;")
             on_error.pop_all()
 

@@ -20,6 +20,7 @@ from safetensors.numpy import save
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
+from p2pftl.core.formats.runs import MODEL_CARD, find_card_number
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import write_atomically
 
@@ -28,9 +29,7 @@ if TYPE_CHECKING:
 
 
 CARD_KEY = "p2pftl"  # one entry, because safetensors writes several in random order
-CARD_FORMAT = 1
-# Their cards have the same format number, but lack keys whose defaults would change predictions.
-_OLD_VERSIONS = ("0.1.", "0.2.", "0.3.", "0.4.")
+CARD_FORMAT = MODEL_CARD.number
 BACKBONE_FOLDER = "backbone"
 LORA_SCALE = "lora_scale"
 """Name of the buffer of a layer with LoRA that holds alpha / rank."""
@@ -115,14 +114,7 @@ def read_model_file(path: Path) -> tuple[ModelCard, dict[str, Vector]]:
         raise CheckpointError(
             codes.RUN_NOT_FOUND, "the path is not a p2pftl model file", where=str(path), fix=fix
         )
-    if card.get("format") != CARD_FORMAT or str(card.get("version")).startswith(_OLD_VERSIONS):
-        fix = f"read it with p2pftl {card.get('version')}"
-        raise CheckpointError(
-            codes.INCOMPATIBLE_VERSION,
-            "the model file was written by an incompatible version of p2pftl",
-            where=str(path),
-            fix=fix,
-        )
+    card = MODEL_CARD.convert(card, find_card_number(card), path)
     tensors = _read_checked(path, card.get("digest"))
     if digest := card.get("backbone"):
         tensors |= _read_checked(find_backbone(path, str(digest)), digest)

@@ -1,7 +1,7 @@
 """Write, read and hash the event log of a run (`events.msgpack`).
 
 The file is a stream of msgpack arrays [wall seconds, kind, fields]. The digest leaves out the wall
-seconds.
+seconds. The first event is the plan, which states the format of the file.
 """
 
 from __future__ import annotations
@@ -11,15 +11,21 @@ import hashlib
 import os
 import time
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import msgpack
 
+from p2pftl import __version__
 from p2pftl.core import codes, events
 from p2pftl.core.errors import CheckpointError, describe_os_error
 from p2pftl.core.events import Event
+from p2pftl.core.formats.runs import EVENT_LOG
+from p2pftl.core.formats.stored_format import find_number, suppress_damage
+from p2pftl.core.utils.originals import keep_original
 
 EVENTS_FILE = "events.msgpack"
 MAX_EVENT_BYTES = 1 << 28  # the plan of 10,000 twins takes a tenth of it
@@ -203,6 +209,46 @@ def event_log_matches_checksum(path: Path, size: int, checksum: int) -> bool:
     return not size and found == checksum
 
 
+def read_plan(path: Path) -> events.RunPlanned | None:
+    """Return the first event of a log, or None if the log is missing, empty or damaged.
+
+    Raises:
+        FormatError: E505 if a newer release has written it
+    """
+    with suppress_damage():
+        for _, event in read_events(path):
+            return event if isinstance(event, events.RunPlanned) else None
+    return None
+
+
+def keep_original_log(path: Path) -> None:
+    """Keep a copy of an event log of an older format, before a continued run rewrites it.
+
+    Raises:
+        OSError: if the copy cannot be written
+    """
+    with suppress_damage():
+        for entry in islice(_read_entries(path), 1):
+            if (found := _find_format(entry)) < EVENT_LOG.number:
+                keep_original(path, found)
+
+
+def continue_plan(planned: events.RunPlanned, past: Iterable[Event]) -> events.RunPlanned:
+    """Return the plan of a run that continues after the `past` events, with all its releases."""
+    earlier: Sequence[tuple[str, int]] = ()
+    next_round = 0
+    for event in past:
+        if isinstance(event, events.RunPlanned):
+            earlier = event.releases
+        elif isinstance(event, events.RoundDone):
+            next_round = max(next_round, event.round + 1)
+    # A run that goes back to a checkpoint computes the later rounds again.
+    releases = [(release, first) for release, first in earlier if first < next_round]
+    if not releases or releases[-1][0] != __version__:
+        releases.append((__version__, next_round))
+    return replace(planned, releases=tuple(releases))
+
+
 def read_events(path: Path) -> Iterator[tuple[float, Event]]:
     """Read an event log and yield (wall seconds, event) pairs in order.
 
@@ -211,7 +257,29 @@ def read_events(path: Path) -> Iterator[tuple[float, Event]]:
     Raises:
         CheckpointError: E501 if the file cannot be opened, E505 if an event cannot be read or its
             kind is unknown
+        FormatError: E505 if a newer release has written it
     """
+    found = 0
+    for count, entry in enumerate(_read_entries(path), 1):
+        if count == 1:
+            found = _find_format(entry)
+            EVENT_LOG.check(found, path)
+        try:
+            wall, kind, fields = entry
+            decoded = float(wall), events.restore_event(kind, fields, found)
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            raise _make_read_error(path, count) from error
+        yield decoded
+
+
+def _find_format(first_entry: object) -> int:
+    match first_entry:
+        case (_, _, fields):
+            return find_number(fields)
+    return 0
+
+
+def _read_entries(path: Path) -> Iterator[Any]:
     try:
         if path.exists() and not path.is_file() and not path.is_dir():
             # Opening a pipe or a device could block.
@@ -242,7 +310,7 @@ def read_events(path: Path) -> Iterator[tuple[float, Event]]:
             ) as error:
                 raise _make_read_error(path, count + 1) from error
             count += 1
-            yield _decode_event(item, path, count)
+            yield item
 
 
 def compute_event_digest(stream: Iterable[Event]) -> str:
@@ -251,14 +319,6 @@ def compute_event_digest(stream: Iterable[Event]) -> str:
     for event in stream:
         digest.add_event_bytes(events.serialize_for_run_hash(event, events.pack_event(event)))
     return digest.hexdigest
-
-
-def _decode_event(item: Any, path: Path, count: int) -> tuple[float, Event]:
-    try:
-        wall, kind, fields = item
-        return float(wall), events.EVENT_TYPES[kind](**fields)
-    except (KeyError, TypeError, ValueError) as error:
-        raise _make_read_error(path, count) from error
 
 
 def _make_read_error(path: Path, count: int) -> CheckpointError:

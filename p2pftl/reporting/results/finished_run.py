@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -26,7 +25,12 @@ from p2pftl.reporting.results.plan_facts import PlanInfo
 from p2pftl.reporting.results.profiles import Profiles, read_profiles
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners.record import ScannerRecord
-from p2pftl.reporting.results.summary import SUMMARY_FILE, RunSummary, SummaryDict, read_metrics
+from p2pftl.reporting.results.summary import (
+    RunSummary,
+    SummaryDict,
+    read_metrics,
+    read_summary,
+)
 
 LOCAL_BASELINE_FOLDER = "local_baseline"
 NO_TRANSFER_FOLDER = "no_transfer"
@@ -74,7 +78,7 @@ class RunRecord:
 
     @cached_property
     def findings(self) -> list[Finding]:
-        """The stored findings. A run that was killed or is of an older version is assessed now."""
+        """The stored findings. A run without any, such as a killed one, is assessed now."""
         if "findings" in self.summary:
             return read_findings(self.summary["findings"])
         unknown = ["the run was degraded, so its result is in doubt"] if self.state.degraded else []
@@ -217,13 +221,9 @@ def _load_baseline(folder: Path) -> RunHistory | None:
 
 def _load_summary(folder: Path, history: RunHistory, baseline: RunHistory | None) -> SummaryDict:
     """Read summary.json, or rebuild the summary from the events if it is missing or invalid."""
-    try:
-        document: SummaryDict = json.loads((folder / SUMMARY_FILE).read_text(encoding="utf-8"))
-        required = REQUIRED_SUMMARY_KEYS | ({"sites"} if history.last_state.site else set())
-        if isinstance(document, dict) and document.keys() >= required:
-            return document
-    except OSError, ValueError:
-        pass
+    document = read_summary(folder)
+    if document.keys() >= REQUIRED_SUMMARY_KEYS | ({"sites"} if history.last_state.site else set()):
+        return document
     return RunSummary(history.last_state).to_dict(
         digest=compute_event_digest(event for _, event in read_events(folder / EVENTS_FILE)),
         executor="",

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
 
+from p2pftl.core.formats.runs import PROFILES
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.sources.profiles import RANGES, DataProfile
 from p2pftl.reporting.results.summary import serialize_summary
@@ -23,16 +23,17 @@ Profiles = Mapping[str, DataProfile]
 
 def write_profiles(folder: Path, profiles: Profiles) -> None:
     """Write profiles.json of a run folder; raise OSError if that fails."""
-    text = serialize_summary({name: asdict(profile) for name, profile in profiles.items()})
+    twins = {name: asdict(profile) for name, profile in profiles.items()}
+    text = serialize_summary(PROFILES.stamp({"twins": twins}))
     write_atomically(folder / PROFILES_FILE, text, mode=0o600)
 
 
 def read_profiles(folder: Path) -> Profiles:
     """Read each twin's data profile, or return {} if profiles.json is missing or corrupt."""
     try:
-        stored = json.loads((folder / PROFILES_FILE).read_bytes())
+        stored = PROFILES.read_json(folder / PROFILES_FILE)["twins"]
         return {name: DataProfile.from_dict(values) for name, values in stored.items()}
-    except OSError, ValueError, TypeError, AttributeError:
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return {}
 
 

@@ -9,11 +9,13 @@ import json
 import math
 import re
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 from p2pftl.core.events import Event
+from p2pftl.core.formats.runs import SUMMARY
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.reporting.results.privacy import summarize_privacy
@@ -117,6 +119,7 @@ class RunSummary:
             "cloud": None if run_state.cloud is None else _summarize_cloud(run_state),
             "consensus_distance": consensus_distance,
             "versions": dict(versions or {}),
+            "releases": _list_releases(run_state),
         }
         if run_state.is_live:  # a live sender does not know whether its messages arrived
             content["messages"] |= {
@@ -147,7 +150,7 @@ class RunSummary:
             content["local_baseline"] = {"mean": average_metrics(tests, metrics)}
         if run_state.facts.source:
             content["source"] = run_state.facts.source
-        result: SummaryDict = _convert_to_json(content)
+        result: SummaryDict = _convert_to_json(SUMMARY.stamp(content))
         return result
 
 
@@ -196,6 +199,35 @@ def serialize_summary(document: SummaryDict) -> str:
 def write_summary(document: SummaryDict, path: Path) -> None:
     """Write the summary to `path` atomically."""
     write_atomically(path, serialize_summary(document))
+
+
+def read_summary(folder: Path) -> SummaryDict:
+    """Return the summary of the run in a folder, or {} if it is missing or damaged.
+
+    Raises:
+        FormatError: E505 if a newer release has written it
+    """
+    try:
+        return SUMMARY.read_json(folder / SUMMARY_FILE)
+    except OSError, ValueError:
+        return {}
+
+
+def is_finished(document: Mapping[str, Any]) -> bool:
+    """Return whether a summary is that of a run which has reached its end, even if degraded."""
+    return document.get("status") in ("done", "degraded")
+
+
+def _list_releases(run_state: RunState) -> list[SummaryDict]:
+    """Return the first and the last round, counted from 1, that each release has computed."""
+    releases = run_state.plan.releases if run_state.plan else ()
+    starts = [max(1, run_state.round_number(first)) for _, first in releases]
+    done = max((row.round for row in run_state.local_twin_statuses), default=0)
+    return [
+        {"release": release, "first_round": start, "last_round": end - 1}
+        for (release, _), (start, end) in zip(releases, pairwise([*starts, done + 1]), strict=True)
+        if start < end
+    ]
 
 
 def _summarize_twin(

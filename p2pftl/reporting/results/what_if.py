@@ -9,6 +9,7 @@ from typing import Any
 
 from p2pftl import __version__
 from p2pftl.core.findings import Finding
+from p2pftl.core.formats.runs import EVALUATION
 from p2pftl.core.intervals import Interval
 from p2pftl.scanner.qa.verdicts import QaLimits
 
@@ -126,7 +127,7 @@ class WhatIfResult:
 
     def to_document(self) -> dict[str, Any]:
         """Return the content of what-if.json, which holds no images."""
-        document = {"version": __version__, **asdict(self)}
+        document = EVALUATION.stamp({"version": __version__, **asdict(self)})
         del document["previews"]
         return document | {"tolerances": [asdict(one) for one in self.list_tolerances()]}
 

@@ -23,9 +23,10 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
+from p2pftl.core.formats.sites import DEVICE_LOG
+from p2pftl.core.formats.stored_format import find_number
 from p2pftl.scanner.state.device_state import DeviceEvent, DeviceState, apply_device_event
 
-LOG_FORMAT = 1
 GENESIS_HASH = "0" * 64
 MAX_LINE_BYTES = 1_000_000
 
@@ -68,7 +69,7 @@ class DeviceLog:
         Args:
             wear: fields of `TubeConstants` that differ from the defaults
         """
-        data: dict[str, object] = {"name": name, "format": LOG_FORMAT}
+        data: dict[str, object] = {"name": name, "format": DEVICE_LOG.number}
         if wear:
             data["wear"] = dict(wear)
         log = cls()
@@ -171,7 +172,9 @@ class DeviceLog:
             raise _make_log_error(number, where, "the entry was changed or moved after logging")
         is_first = number == 0
         is_created = fact.kind == "created"
-        if is_first != is_created or (is_first and fact.data.get("format") != LOG_FORMAT):
+        if is_first and is_created:
+            DEVICE_LOG.check(find_number(fact.data), where)
+        if is_first != is_created:
             raise CheckpointError(
                 codes.INCOMPATIBLE_VERSION,
                 f"entry {number} of the device log has an unsupported format",

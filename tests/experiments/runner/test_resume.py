@@ -16,6 +16,7 @@ import pytest
 from p2pftl.cli.outcomes import TIME_LIMIT_EXIT_CODE
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.events import Event, RoundDone, RunFinished, TwinDone
+from p2pftl.core.formats.stored_format import StoredFormat
 from p2pftl.core.utils import state_codec
 from p2pftl.core.utils.state_codec import pack_state
 from p2pftl.experiments.runner import checkpoints
@@ -360,7 +361,7 @@ def test_checkpoint_with_other_schema_version_is_rejected_and_preserved(
 ) -> None:
     copy = copy_run(short_run, tmp_path / "copy")
     with monkeypatch.context() as patch:
-        patch.setattr(state_codec, "STATE_SCHEMA", state_codec.STATE_SCHEMA + 1)
+        patch.setattr(state_codec, "CHECKPOINT", StoredFormat("saved state", oldest=99))
         refused = run_locally("--resume", copy, "--set", "rounds=4", out=copy)
     assert refused.code == 2
     assert "E505" in refused.err

@@ -18,6 +18,7 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
+from p2pftl.core.formats.runs import CHARTS
 from p2pftl.core.utils.terminal_text import escape_control_characters
 from p2pftl.experiments.comparison.analysis.run_results import RoundScore, RunResult
 from p2pftl.experiments.comparison.analysis.site_gains import list_site_gains
@@ -139,7 +140,7 @@ def format_charts_json(results: ComparisonResults, metric: str) -> str:
         for name, figure in (*first, *charts.curves.items(), *charts.matrices.items())
         if figure
     ]
-    return json.dumps(entries, ensure_ascii=False) + "\n"
+    return json.dumps(CHARTS.stamp({"charts": entries}), ensure_ascii=False) + "\n"
 
 
 def list_comparison_figures(folder: Path) -> dict[str, Figure]:
@@ -150,7 +151,7 @@ def list_comparison_figures(folder: Path) -> dict[str, Figure]:
     """
     try:
         groups = []
-        for entry in json.loads((folder / CHARTS_FILE).read_text(encoding="utf-8")):
+        for entry in CHARTS.read_json(folder / CHARTS_FILE)["charts"]:
             chart = CHART_KINDS[entry["kind"]](**entry["content"])
             groups.append((iter([(entry["name"], entry["title"], chart)]), entry["note"]))
         return collect_figures(groups)

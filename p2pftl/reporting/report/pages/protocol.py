@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pftl.core import codes
 from p2pftl.core.findings import Finding, Level
+from p2pftl.core.formats.runs import AUDIT
 from p2pftl.core.utils.terminal_text import replace_patient_noun
 from p2pftl.reporting.results import audit, privacy
 from p2pftl.reporting.results.finished_run import RunRecord
@@ -67,7 +67,7 @@ MAX_REFUSALS = 24
 def load_audit(run: RunRecord) -> Audit | None:
     """Load a run's privacy audit, or return None if it is missing, corrupt or out of date."""
     try:
-        stored = json.loads((run.folder / audit.AUDIT_FILE).read_text(encoding="utf-8"))
+        stored = AUDIT.read_json(run.folder / audit.AUDIT_FILE)
         (first, *numbers), *rows = audit.tabulate_attacks(stored)
         found = Audit(
             audit.describe_audit_verdict(stored),
@@ -221,6 +221,10 @@ def tabulate_settings(run: RunRecord) -> tuple[Table, Table]:
         ("executor", summary["executor"]),
         (run.state.time_axis_label, format_seconds(summary["virtual_seconds"])),
         ("wall time", format_wall_time(summary["wall_seconds"])),
+        *(
+            (f"rounds {span['first_round']} to {span['last_round']}", f"p2pftl {span['release']}")
+            for span in summary["releases"]
+        ),
         *((f"version of {name}", one) for name, one in sorted(summary.get("versions", {}).items())),
         *(
             (f"source {key}", str(value) if key == "seed" else format_setting(value))
