@@ -164,8 +164,16 @@ def import_files(
         typer.Option(
             "--keep/--replace",
             help="If you have edited the table and its sources have changed: keep your rows, or"
-            " write the table anew.",
+            " write the table anew. Excluded cases stay excluded.",
             show_default=False,
+        ),
+    ] = None,
+    patients: Annotated[
+        Literal["stated", "guessed"] | None,
+        option(
+            metavar="stated|guessed",
+            help="Whether the patients that only the table names are right, or are guesses that"
+            " belong in the column split_group.",
         ),
     ] = None,
 ) -> int:
@@ -175,13 +183,22 @@ def import_files(
 
     options = _read_options(context)
     choices: dict[bool | None, Literal["keep", "replace"]] = {True: "keep", False: "replace"}
-    for update in import_data(file, options, choices.get(keep)):
+    for update in import_data(file, options, choices.get(keep), patients):
         change = update.change
         print_text(f"added {format_count(len(change.added), 'case')} to {update.case_file}")
         _print_details(describe_update(update.data, change.added))
         for verb, count in (("changed", change.changed), ("removed", change.removed)):
             if count:
                 print_text(f"{verb} {format_count(count, 'row')} of {update.case_file}")
+        if change.excluded:
+            print_text(f"kept your exclusion of {format_count(change.excluded, 'case')}")
+        if change.unnamed:
+            print_text(
+                f"removed the guessed patient of {format_count(change.unnamed, 'case')}; to name"
+                " patients, fill the column patient or give --files with {patient}"
+            )
+        if change.original:
+            print_text(f"kept the earlier table as {change.original}")
         if update.changed_keys:
             print_text(f"changed {join_names(update.changed_keys)} in {file}")
     return 0

@@ -27,7 +27,7 @@ from p2pftl.data.annotations import (
 from p2pftl.data.cells import is_excluded
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.grouping import group_by
-from p2pftl.data.manifest import JSON_CAP, get_split_group, parse_split
+from p2pftl.data.manifest import JSON_CAP, parse_split
 
 _PARSE_ERRORS = (KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError)
 BBOX_FIX = "write bbox as [left, top, width, height] in pixels"
@@ -125,7 +125,7 @@ def _parse_image(
             patient=_parse_text(entry.get("patient")),
             site=_parse_text(entry.get("site")),
             scanner=_parse_text(entry.get("scanner")),
-            split_group=_parse_text(get_split_group(entry)),
+            split_group=_parse_text(entry.get("split_group")),
             is_excluded=is_excluded(_parse_text(entry.get("exclude"))),
             split=parse_split(_parse_text(entry.get("split")), where),
         )

@@ -22,7 +22,9 @@ HIDDEN_PREFIXES = (".", "__MACOSX")
 LFS_POINTER = "the file is a Git LFS pointer, whose content was not downloaded"
 POINTER_CAP = 1024  # bytes, by the specification of Git LFS
 _STRAY_NAME = re.compile(r"(?i)thumbs\.db|desktop\.ini|.*\.(z?raw|raw\.gz)")
-_TEXT_NAME = re.compile(r"(?i).*\.(csv|tsv|txt|md|xml|json|ya?ml)|license|readme|\w+sums")
+_TEXT_NAME = re.compile(
+    r"(?i).*\.(csv|tsv|txt|md|xml|json|ya?ml|format-\d+)|license|readme|\w+sums"
+)
 
 
 def describe_file_by_position(root: str | Path, number: int, of: int) -> str:

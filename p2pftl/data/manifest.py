@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -354,11 +354,6 @@ def read_json(path: Path, where: str, code: str) -> Any:
     raise problem  # outside `except`, so that no file name is chained to it
 
 
-def get_split_group(cells: Mapping[str, Any]) -> Any:
-    """Return the cell `split_group`, which tables of version 0.6 call `original`, or ""."""
-    return cells.get("split_group") or cells.get("original") or ""
-
-
 def parse_split(cell: str, where: str) -> str:
     """Return "train", "val", "test" or "" for a cell of the column `split`.
 
@@ -426,7 +421,7 @@ def _parse_manifest_row(
         kernel=cells.get("kernel", "")[:TEXT_CAP],
         slice_mm=max([0.0, *parse_numbers([cells.get("slice_mm", "").replace(",", ".")])]),
         site=cells.get("site", "")[:TEXT_CAP],
-        split_group=get_split_group(cells),
+        split_group=cells.get("split_group", ""),
     )
 
 

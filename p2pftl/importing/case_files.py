@@ -5,6 +5,8 @@ An update infers no intent. The digests in the record tell which of these states
 - The table is as it was written. It is written anew.
 - The user has edited the table, and the sources still give its rows. New rows are appended.
 - The user has edited the table, and the sources have changed. The user chooses between the two.
+
+Exclusions survive in every state; see `exclusions`.
 """
 
 from __future__ import annotations
@@ -16,14 +18,19 @@ import json
 import os
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
+from operator import is_not
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
+from p2pftl.core.formats.imports import IMPORT_RECORD, PatientAnswer, convert_rows
 from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.originals import keep_original
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.annotations import AnnotatedImage
 from p2pftl.data.coco_file import read_coco_file
 from p2pftl.data.columns import read_cell
 from p2pftl.data.grouping import group_by
@@ -38,6 +45,7 @@ from p2pftl.data.import_record import (
 from p2pftl.data.manifest import ORIGIN_COLUMNS, read_json
 from p2pftl.data.path_names import normalise_path
 from p2pftl.data.tables import clean_cell, read_table
+from p2pftl.importing.exclusions import carry_exclusions, is_excluded_row
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell
 from p2pftl.importing.options import ImportOptions
 
@@ -51,11 +59,21 @@ _Document = dict[str, Any]
 
 
 class TableChange(NamedTuple):
-    """The rows that an update has added, and the numbers of changed and of removed rows."""
+    """What an update has done.
+
+    Attributes:
+        changed, removed: numbers of rows
+        excluded: the number of written rows that got an exclusion of the user
+        unnamed: the number of rows whose guessed patient was removed
+        original: the copy of a table that was converted, or None
+    """
 
     added: list[Row]
     changed: int = 0
     removed: int = 0
+    excluded: int = 0
+    unnamed: int = 0
+    original: Path | None = None
 
 
 def name_case_file(data: ImportedData, stem: Path) -> Path:
@@ -89,48 +107,82 @@ def write_cases(data: ImportedData, path: Path, options: ImportOptions) -> None:
         _write_record(data, path, options)
 
 
+def replace_cases(data: ImportedData, path: Path, options: ImportOptions) -> None:
+    """Write a table or COCO file over any earlier one, but keep its exclusions of these data.
+
+    Raises:
+        UsageError: E601 if a file cannot be written
+        FormatError: E505 if a newer release has written the earlier one
+    """
+    with suppress(DataError):  # a damaged table, or one of other cases
+        if data.rows and is_imported(path):
+            root, recorded = read_recorded_options(path)
+            if root == data.path.resolve() and recorded.source == data.use:
+                update_cases(data, path, options, "replace")
+                return
+    write_cases(data, path, options)
+
+
 def update_cases(
-    data: ImportedData, path: Path, options: ImportOptions, choice: Choice | None
+    data: ImportedData,
+    path: Path,
+    options: ImportOptions,
+    choice: Choice | None,
+    patients: PatientAnswer | None = None,
 ) -> TableChange:
     """Bring an imported table or COCO file up to date with the cases that its sources give now.
 
     Args:
         choice: what to do with an edited table, or None to ask if its sources have changed
+        patients: what the patients are that only the table names, or None to ask if in doubt
 
     Raises:
-        DataError: E337 with the differing rows, E333 or E334 if the file is damaged
+        DataError: E337 with the differing rows or the doubt, E333 or E334 if the file is damaged
         UsageError: E601 if a file cannot be written
     """
     if not (is_imported(path) and path.exists()):
         write_cases(data, path, options)
         return TableChange([*data.rows])
     record = read_import_record(path)
-    document, present = _read_cases(data, path)
+    key = data.id_column
+    is_edited = hash_file(path) != record.table
+    is_rewritten = choice == "replace" or not is_edited
+    document, stored = _read_cases(data, path)
+    present = stored if is_rewritten else _convert_cases(data, stored, record, patients, path)
     fresh = _index_cases(data)
-    differences = _compare_cases(present, fresh, data.id_column)
-    known = {row[data.id_column] for row in present.values()}
-    added = [row for row in data.rows if row[data.id_column] not in known]
-    if choice == "replace" or hash_file(path) == record.table:
-        write_cases(data, path, options)
+    known = {row[key] for row in present.values()}
+    deleted = {*record.old_table.listed} - known if record.old_table else set()
+    carried = carry_exclusions(data.rows, [*present.values()] if is_edited else [], deleted, key)
+    added = [row for row in carried.rows if row[key] not in known]
+    differences = _compare_cases(present, fresh, key, is_edited)
+    if is_rewritten:
+        rows = [*carried.rows, *(_trim_row(row, data) for row in carried.waiting)]
+        text = _format_cases(replace(data, rows=rows))
         removed = len(differences.pop(_NO_SOURCE, ()))
         changed = len({place for places in differences.values() for place in places})
-        return TableChange(added, changed, removed)
-    has_changed = (
-        record.count_changed_sources(data.path)
-        or record.options != _store_options(data, path, options)
-        or _NO_SOURCE in differences
-        or not record.table
-    )
-    # Further lines in a source, for new files, contradict no row.
-    is_extended = record.rows == _hash_cases(fresh[key] for key in fresh if key in known)
-    if differences and has_changed and not (is_extended or choice):
-        raise _make_conflict_error(path, differences)
-    if added and data.boxes:
-        write_text(path, _format_coco(data, added, document), PRIVATE_MODE)
-    elif added:
-        write_text(path, _format_table(data, [*present.values(), *added]), PRIVATE_MODE)
+        excluded = sum(map(is_not, carried.rows, data.rows, strict=True))
+        change = TableChange(added, changed, removed, excluded)
+    else:
+        has_changed = (
+            record.count_changed_sources(data.path)
+            or record.options != _store_options(data, path, options)
+            or _NO_SOURCE in differences
+            or not record.table
+        )
+        # Further lines in a source, for new files, contradict no row.
+        earlier = (fresh[case] for case in fresh if case in known)
+        if differences and has_changed and not (choice or record.rows == _hash_cases(earlier)):
+            raise _make_conflict_error(path, differences)
+        text = (
+            _format_additions(data, document, present, added) if added or present != stored else ""
+        )
+        unnamed = sum(row.get("patient") != stored[n].get("patient") for n, row in present.items())
+        change = TableChange(added, 0, 0, sum(map(is_excluded_row, added)), unnamed)
+    original = _keep_originals(path, record, has_new_table=bool(text))
+    if text:
+        write_text(path, text, PRIVATE_MODE)
     _write_record(data, path, options)
-    return TableChange(added)
+    return change._replace(original=original)
 
 
 def read_recorded_options(path: Path) -> tuple[Path, ImportOptions]:
@@ -154,12 +206,64 @@ def read_recorded_options(path: Path) -> tuple[Path, ImportOptions]:
 
 def write_text(path: Path, text: str, mode: int = 0o666) -> None:
     """Write a file atomically, or raise E601. A name that is not UTF-8 keeps its bytes."""
-    try:
+    with _explain_write_errors(path):
         write_atomically(path, text.encode(errors="surrogateescape"), mode=mode)
+
+
+@contextmanager
+def _explain_write_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         problem = f"the file cannot be written ({type(error).__name__})"
         fix = "choose an existing folder"
         raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(path), fix=fix) from None
+
+
+def _keep_originals(path: Path, record: ImportRecord, *, has_new_table: bool) -> Path | None:
+    """Keep the files of an older format that are about to change, and return the table's copy."""
+    if record.found_format == IMPORT_RECORD.number:
+        return None
+    with _explain_write_errors(path):
+        keep_original(get_record_path(path), record.found_format)
+        return keep_original(path, record.found_format) if has_new_table else None
+
+
+def _convert_cases(
+    data: ImportedData,
+    stored: Mapping[int, Row],
+    record: ImportRecord,
+    patients: PatientAnswer | None,
+    path: Path,
+) -> dict[int, Row]:
+    fresh = {
+        row[data.id_column]: {column: clean_cell(column, cell) for column, cell in row.items()}
+        for row in data.rows
+    }
+    sources = [fresh.get(row[data.id_column], {}) for row in stored.values()]
+    rows = convert_rows([*stored.values()], sources, record.old_table, patients, str(path))
+    return dict(zip(stored, rows, strict=True))
+
+
+def _trim_row(row: Row, data: ImportedData) -> Row:
+    """Return the cells that identify an excluded case. Others could add columns to the table."""
+    return {column: row.get(column, "") for column in (data.id_column, "patient", "exclude")}
+
+
+def _format_additions(
+    data: ImportedData, document: _Document, present: Mapping[int, Row], added: Sequence[Row]
+) -> str:
+    """Return the text of a table or COCO file with its `present` rows, and then the `added`."""
+    if not data.boxes:
+        return _format_table(data, [*present.values(), *added])
+    for image, row in zip(document["images"], present.values(), strict=True):
+        for column, cell in _list_text_cells(image).items():
+            if not row.get(column):
+                del image[column]
+            elif row[column] != cell:
+                image[column] = row[column]
+        image |= {c: row[c] for c in row.keys() - image.keys() - {"file", "boxes"} if row[c]}
+    return _format_coco(data, added, document)
 
 
 def _read_cases(data: ImportedData, path: Path) -> tuple[_Document, dict[int, Row]]:
@@ -185,8 +289,16 @@ def _list_coco_rows(document: _Document) -> Iterator[Row]:
             (names.get(box["category_id"]), [*map(float, box["bbox"])], bool(box.get("iscrowd")))
             for box in boxes.get(image["id"], ())
         ]
-        cells = {column: str(image.get(column, "")) for column in ORIGIN_COLUMNS}
+        cells = dict.fromkeys(ORIGIN_COLUMNS, "") | _list_text_cells(image)
         yield {"file": image["file_name"], **cells, "boxes": str(sorted(map(str, own)))}
+
+
+def _list_text_cells(image: Mapping[str, object]) -> dict[str, str]:
+    """Return the fields of a COCO image that would be the columns of a table."""
+    fields = ("id", "file_name", "width", "height")
+    return {
+        key: str(one) for key, one in image.items() if key not in fields and one not in ("", None)
+    }
 
 
 def _index_cases(data: ImportedData) -> dict[str, Row]:
@@ -201,15 +313,20 @@ def _hash_cases(rows: Iterable[Row]) -> str:
 
 
 def _compare_cases(
-    present: Mapping[int, Row], fresh: Mapping[str, Row], key: str
+    present: Mapping[int, Row], fresh: Mapping[str, Row], key: str, is_edited: bool
 ) -> dict[str, list[int]]:
-    """Return the places of the `present` rows that differ in each column, or have no source."""
+    """Return the places of the `present` rows that differ in each column, or have no source.
+
+    An exclusion in an edited table is no difference, because it survives.
+    """
     differences = defaultdict(list)
     for place, row in present.items():
-        if row[key] not in fresh:
+        is_kept_out = is_edited and is_excluded_row(row)
+        if row[key] not in fresh and not is_kept_out:
             differences[_NO_SOURCE].append(place)
         for column, cell in fresh.get(row[key], {}).items():
-            if clean_cell(column, row.get(column, "")) != clean_cell(column, cell):
+            is_equal = clean_cell(column, row.get(column, "")) == clean_cell(column, cell)
+            if not (is_equal or (is_kept_out and column == "exclude")):
                 differences[column].append(place)
     return differences
 
@@ -224,7 +341,7 @@ def _make_conflict_error(path: Path, differences: Mapping[str, Sequence[int]]) -
         )
         parts.append(f"{column} in {format_count(len(places), unit)} ({shown})")
     problem = f"the table has been edited, and differs from its changed sources: {'; '.join(parts)}"
-    fix = "add --keep to keep your rows and append new ones, or --replace to lose all your edits"
+    fix = "add --keep to keep your rows and append new ones, or --replace to keep only exclusions"
     return DataError(codes.STALE_TABLE, problem, where=str(path), fix=fix)
 
 
@@ -257,13 +374,14 @@ def _format_coco(data: ImportedData, rows: Sequence[Row], document: _Document) -
 
     for entries in (document[section] for section in ("images", "annotations", "categories")):
         entries.sort(key=lambda entry: entry["id"])
-    used = {box.category for row in rows for box in data.boxes[row["file"]].boxes}
+    images = defaultdict(lambda: AnnotatedImage(Path(), ""), data.boxes)  # for excluded cases
+    used = {box.category for row in rows for box in images[row["file"]].boxes}
     categories = {entry["name"]: entry["id"] for entry in document["categories"]}
     for name in data.categories:
         if name not in categories and (name in used or not document["images"]):
             categories[name] = append("categories", {"name": name})
     for row in rows:
-        image = data.boxes[row["file"]]
+        image = images[row["file"]]
         entry: dict[str, object] = {"file_name": row["file"]}
         entry |= dict(zip(("width", "height"), map(round, image.size or ()), strict=False))
         image_id = append("images", entry | {c: v for c, v in row.items() if v and c != "file"})
@@ -301,4 +419,4 @@ def _write_record(data: ImportedData, path: Path, options: ImportOptions) -> Non
         rows=_hash_cases(_index_cases(data).values()),
         table=hashlib.sha256(_format_cases(data).encode(errors="surrogateescape")).hexdigest(),
     )
-    write_text(get_record_path(path), json.dumps(asdict(record), indent=0), PRIVATE_MODE)
+    write_text(get_record_path(path), json.dumps(record.to_stored(), indent=0), PRIVATE_MODE)

@@ -18,7 +18,7 @@ from p2pftl.data.tables import Table, list_cells
 from p2pftl.importing.imported_data import ImportedData
 
 _KNOWN_COLUMNS = (
-    *("file", "label", "mask", *ORIGIN_COLUMNS, *BAG_COLUMNS, "split_group", "original", "exclude"),
+    *("file", "label", "mask", *ORIGIN_COLUMNS, *BAG_COLUMNS, "split_group", "exclude"),
     *("kernel", "slice_mm", "structures", "mask_names", "mask_values", "channel"),
 )
 _DICOM_COLUMNS = (*ID_COLUMNS, *ID_SCOPES)

@@ -10,6 +10,10 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.formats.imports import PatientAnswer
+from p2pftl.core.formats.scenarios import SCENARIO, find_scenario_number
+from p2pftl.core.formats.sites import SITE_SETTINGS
+from p2pftl.core.formats.stored_format import find_number
 from p2pftl.data.import_record import is_imported
 from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.importing.case_files import (
@@ -56,7 +60,10 @@ class Update:
 
 
 def import_data(
-    file: Path, options: ImportOptions, choice: Choice | None = None
+    file: Path,
+    options: ImportOptions,
+    choice: Choice | None = None,
+    patients: PatientAnswer | None = None,
 ) -> Iterator[Update]:
     """Write or update the table of each data folder in a scenario or in a site's site.yaml.
 
@@ -64,20 +71,24 @@ def import_data(
 
     Args:
         options: these win over the options of the first import, and over the file's keys
-        choice: see `update_cases`
+        choice, patients: see `update_cases`
 
     Raises:
         UsageError: E613 if the file names no data that need a table, E601 if it cannot be written
         DataError: the errors of `import_folder` and `update_cases`
     """
     values = expand_data_paths(read_document(file)).value
+    SITE_SETTINGS.check(find_number(values), file)
+    SCENARIO.check(find_scenario_number(values), file)
     sections = dict(_list_sections(values))
     if not sections:
         problem = "the file names no folder of pictures, volumes or DICOM files with labels"
         fix = "give a scenario of your own data, or a site's site.yaml"
         raise UsageError(codes.INVALID_OPTIONS, problem, where=str(file), fix=fix)
     for key_path, section in sections.items():
-        yield _import_section(file, key_path, section, options, choice, _list_columns(values))
+        yield _import_section(
+            file, key_path, section, options, choice, patients, _list_columns(values)
+        )
 
 
 def _list_columns(values: _Section) -> list[str]:
@@ -112,6 +123,7 @@ def _import_section(
     section: _Section,
     given: ImportOptions,
     choice: Choice | None,
+    patients: PatientAnswer | None,
     columns: list[str],
 ) -> Update:
     # Find the data folder, and the table that the section reads so far.
@@ -137,7 +149,7 @@ def _import_section(
             problem = "the data now have another kind of labels than this table"
             fix = "give the table's task by --task, or start another scenario by `p2pftl new`"
             raise UsageError(codes.INVALID_OPTIONS, problem, where=str(labels), fix=fix)
-        return Update(data, labels, update_cases(data, labels, options, choice), [])
+        return Update(data, labels, update_cases(data, labels, options, choice, patients), [])
     if (removed := sorted(_LAYOUT_KEYS & {*section})) and not given.files:
         problem = f"a template has replaced the key {removed[0]}"
         fix = "add --files, as in '{label}/{patient}_{id}.png'"
@@ -159,7 +171,7 @@ def _import_section(
     text = file.read_text("utf-8-sig")
     for key, value in changes.items():
         text = set_key(text, key_path, key, value)
-    change = update_cases(data, case_file, options, choice)
+    change = update_cases(data, case_file, options, choice, patients)
     write_text(file.resolve(), text, file.stat().st_mode & 0o777)
     return Update(data, case_file, change, [*changes])
 

@@ -19,7 +19,7 @@ from p2pftl.data.findings import (
     make_import_error,
     make_unnamed_rows_error,
 )
-from p2pftl.data.manifest import EXCLUDED, TEXT_CAP, get_split_group, parse_split, resolve_cell_path
+from p2pftl.data.manifest import EXCLUDED, TEXT_CAP, parse_split, resolve_cell_path
 from p2pftl.data.path_names import normalise_path
 from p2pftl.data.tables import TABLE_SUFFIXES, read_table
 from p2pftl.data.volumes.pictures import ArrayRow
@@ -142,7 +142,7 @@ def parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) ->
         tuple(more),
         mask_names,
         mask_values=_parse_mask_values(cells.get("mask_values", ""), where),
-        split_group=get_split_group(cells),
+        split_group=cells.get("split_group", ""),
     )
 
 

@@ -29,7 +29,7 @@ def suggest_columns(rows: Sequence[Row], targets: Iterable[str]) -> tuple[str, s
     subgroups = list[str]()
     for name in rows[0]:
         if (
-            name in ("original", *map(str.lower, targets))
+            name in map(str.lower, targets)
             or is_reserved_column(name)
             or not re.fullmatch(r"[a-z]\w{2,40}", name)
         ):

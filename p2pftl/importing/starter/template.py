@@ -17,7 +17,7 @@ from p2pftl.core.utils.optional import format_install_command, list_missing_pack
 from p2pftl.core.utils.terminal_text import format_count, join_names
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.previews import write_contact_sheet
-from p2pftl.importing.case_files import name_case_file, write_cases, write_text
+from p2pftl.importing.case_files import name_case_file, replace_cases, write_cases, write_text
 from p2pftl.importing.columns import drop_unusable_columns
 from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.options import ImportOptions
@@ -140,7 +140,7 @@ def write_starter_scenario(
                 raise
     is_relative = not data.expanduser().is_absolute()
     text = format_scenario(study, Path(case_file.name), path.parent if is_relative else None)
-    write_cases(imported, case_file, options)
+    replace_cases(imported, case_file, options)
     write_text(path, text)
     extras = filter(None, ("pretrained", _EXTRAS.get(imported.use)))
     missing = [name for extra in extras for name in list_missing_packages(extra)]
