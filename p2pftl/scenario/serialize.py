@@ -49,6 +49,38 @@ def dump_settings(scenario: Scenario) -> dict[str, Any]:
     return plain
 
 
+def dump_stated_settings(scenario: Scenario) -> dict[str, Any]:
+    """Return `dump_settings` without the keys that have their defaults."""
+    plain: dict[str, Any] = _drop_defaults(dump_settings(scenario), scenario)
+    if not scenario.training.has_default_batch:  # even at the default, it replaces a loader's
+        plain.setdefault("training", {})["batch"] = scenario.training.batch
+    return plain
+
+
+def _drop_defaults(plain: Any, value: Any) -> Any:
+    """Return the dump `plain` of `value` without the fields that have their defaults."""
+    if isinstance(value, Mapping) and isinstance(plain, dict):
+        return {str(key): _drop_defaults(plain[str(key)], part) for key, part in value.items()}
+    if isinstance(value, tuple | list) and isinstance(plain, list):
+        return [*map(_drop_defaults, plain, value, strict=True)]
+    if not (dataclasses.is_dataclass(value) and isinstance(plain, dict)):
+        return plain
+    kept = dict(plain)
+    for item in dataclasses.fields(value):
+        own = getattr(value, item.name)
+        default = item.default_factory() if callable(item.default_factory) else item.default
+        if item.name not in kept:
+            if dataclasses.is_dataclass(own):  # a policy that shares its section's mapping
+                kept = _drop_defaults(kept, own)
+        elif own == default or (
+            not (part := _drop_defaults(kept[item.name], own)) and part != kept[item.name]
+        ):
+            del kept[item.name]
+        else:
+            kept[item.name] = part
+    return kept
+
+
 def dump_sections(scenario: Scenario, keys: Sequence[str]) -> dict[str, Any]:
     """Return the given scenario sections as dicts, lists and scalars, including defaults.
 

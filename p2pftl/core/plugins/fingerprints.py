@@ -23,6 +23,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property, partial
+from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from pathlib import Path
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
@@ -47,28 +48,55 @@ _LIBRARIES = sys.stdlib_module_names | {"p2pftl", "ray", "torch"}
 def compute_fingerprint(value: object) -> str:
     """Return the SHA-256 of what determines the behaviour of `value`, in hexadecimal."""
     digest = hashlib.sha256()
+    for text, _ in _walk(value):
+        digest.update(text.encode())
+    return digest.hexdigest()
+
+
+def list_deferred_imports(value: object) -> set[str]:
+    """Return the names that the user's functions behind `value` import in their own bodies."""
+    names = set()
+    for _, part in _walk(value):
+        if isinstance(part, FunctionType) and not is_library(part.__globals__.get("__name__")):
+            for code in _list_code(part.__code__):
+                module = ""
+                for step in dis.get_instructions(code):
+                    if step.opname == "IMPORT_NAME":
+                        module = step.argval
+                        names.add(module)
+                    elif step.opname == "IMPORT_FROM":
+                        names.add(f"{module}.{step.argval}")
+    return names
+
+
+def _walk(value: object) -> Iterator[tuple[str, object]]:
+    """Yield each part of `value`, after the text that stands for it in the fingerprint."""
     # Each visited object is kept with its number, so that no other object can get its id.
     visited: dict[int, tuple[int, object]] = {}
     pending = [value]
     while pending:
         part = pending.pop()
         if type(part) in _PLAIN_TYPES:
-            digest.update(f"{part!r},".encode())
+            yield f"{part!r},", part
         elif id(part) in visited:
-            digest.update(f"@{visited[id(part)][0]},".encode())
+            yield f"@{visited[id(part)][0]},", part
         else:
             if not isinstance(part, tuple | frozenset):  # Python may or may not share equal ones
                 visited[id(part)] = len(visited), part
             parts = [*_list_parts(part)]
-            digest.update(f"{type(part).__name__}[{len(parts)}]".encode())
+            yield f"{type(part).__name__}[{len(parts)}]", part
             pending += parts
-    return digest.hexdigest()
 
 
 def is_library(module: str | None) -> bool:
     """Return whether a module is installed, as opposed to a user's script, notebook or project."""
     package = (module or "").partition(".")[0]
     spec = None if package == "__main__" else getattr(sys.modules.get(package), "__spec__", None)
+    return is_library_spec(package, spec)
+
+
+def is_library_spec(package: str, spec: ModuleSpec | None) -> bool:
+    """Return `is_library` for a top-level module that need not be imported."""
     places = [spec.origin or "", *(spec.submodule_search_locations or ())] if spec else []
     folders = {folder for place in places for folder in Path(place).parts}
     return package in _LIBRARIES or bool(folders & _INSTALL_FOLDERS)

@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Protocol
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError, describe_os_error, suggest_name
+from p2pftl.core.formats.runs import COMPARISON
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.core.utils.log_file import LogFile
@@ -55,7 +57,8 @@ from p2pftl.experiments.comparison.run_matrix import (
     load_variants,
     select_variants,
 )
-from p2pftl.experiments.comparison.setting_notes import list_setting_notes
+from p2pftl.experiments.comparison.setting_notes import list_release_notes, list_setting_notes
+from p2pftl.experiments.comparison.superseded import SupersededRuns
 from p2pftl.experiments.comparison.trained_head import choose_head_loss, choose_head_tuning
 from p2pftl.experiments.comparison.tuning import (
     TrialResult,
@@ -83,7 +86,7 @@ COMPARISON_FILE = "compare.json"
 TUNING_CSV = "tuning.csv"
 TUNING_FOLDER = "tuning"
 SCENARIO_CHANGED = (
-    "the run finished, but its scenario is not the planned one: p2pftl was changed meanwhile;"
+    "the run finished, but is not the planned one: its data, your code or p2pftl changed meanwhile;"
     " start the comparison again"
 )
 
@@ -205,7 +208,10 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
             comparison.failed,
             options.command or _format_command(options, out),
             comparison.trials,
-            list_setting_notes(comparison.rows, comparison.trials),
+            [
+                *list_setting_notes(comparison.rows, comparison.trials),
+                *list_release_notes(comparison.all_specs),
+            ],
         )
         results = ComparisonResults(
             comparison.rows,
@@ -324,6 +330,10 @@ class _Comparison:
     trials: Sequence[TrialResult] = ()
     interrupted: bool = False
 
+    @cached_property
+    def _superseded(self) -> SupersededRuns:
+        return SupersededRuns(self.out, self.options.in_process)
+
     def run_tuning_trials(self, tunings: Mapping[str, TuningSection]) -> None:
         """Run the tuning trials, and give each variant the settings of its best trial.
 
@@ -342,6 +352,7 @@ class _Comparison:
             ]
             seeds = [tunings[rows[0].name].seed]
             specs = build_run_specs([trial.variant for trial in trials], seeds, folder, apply_seed)
+            self._superseded.keep_aside(specs)
         self._run_missing(specs, "validation")
         self.failed.clear()  # a diverged trial does not make the comparison degraded
         self.rows, self.trials = choose_settings(self.rows, trials, specs)
@@ -357,6 +368,7 @@ class _Comparison:
         with self.interrupts.allow_interrupts():
             self.rows = describe_variants(self.rows, self.baseline)
             self._plan_runs(seeds)
+            self._superseded.keep_aside(self.all_specs)
         _write_comparison_file(self.out, self.options, self.rows, seeds, self.baseline)
         self._run_missing(self.all_specs)
 
@@ -396,6 +408,9 @@ class _Comparison:
         """
         missing = [spec for spec in specs if spec.summary is None]
         sources = [spec for spec in list_source_runs(missing) if spec.summary is None]
+        for spec in (*sources, *missing):
+            if spec.can_resume:  # its files may have moved since
+                spec.prepare_folder(resume=True)
         pool: RunProcessPool | InProcessPool = InProcessPool(self.options.executor)
         if not self.options.in_process:
             pool = self._make_process_pool(missing)
@@ -596,7 +611,7 @@ def _write_comparison_file(
         "except": options.excluded_twins,
     }
     (out / COMPARISON_FILE).write_text(
-        json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8"
+        json.dumps(COMPARISON.stamp(content), indent=2, ensure_ascii=False) + "\n", encoding="utf-8"
     )
 
 
@@ -609,6 +624,7 @@ def _lock_comparison_folder(out: Path, options: ComparisonOptions) -> Iterator[i
     Raises:
         UsageError: E510 if the folder cannot be written, E601 if it contains something else, E602
             if it contains the scenario file, E616 if another comparison is using it
+        FormatError: E505 if a newer release has written it
     """
     where = str(out)
     check_outside_scenario(out, options.file, "comparison")
@@ -623,6 +639,8 @@ def _lock_comparison_folder(out: Path, options: ComparisonOptions) -> Iterator[i
                 where=where,
                 fix="choose another --out",
             )
+        with suppress(FileNotFoundError, ValueError):  # it is written anew
+            COMPARISON.read_json(out / COMPARISON_FILE)
         lock = stack.enter_context(lock_file(out / COMPARISON_FILE, wait=False))
     except BlockingIOError as error:
         raise UsageError(

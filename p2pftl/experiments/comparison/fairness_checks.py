@@ -18,7 +18,7 @@ from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.learning.config import PretrainedSpec, TrainingConfig
 from p2pftl.reporting.results.formatting import format_count
-from p2pftl.scenario.federation import Federation, build_federation
+from p2pftl.scenario.federation import Federation
 from p2pftl.scenario.load import load_source_task
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
@@ -182,7 +182,7 @@ def check_fairness(
     """
     conditions: dict[tuple[str, str], FairnessConditions] = {}
     for spec in specs:
-        federation = build_federation(spec.scenario)
+        federation = spec.build_federation()
         if spec.scenario.source is not None:
             SourceStage.from_target(federation)  # validate the source task before it is run
         conditions[spec.variant, spec.repetition_label] = get_fairness_conditions(federation)

@@ -7,23 +7,21 @@ A source task is run once per seed for all variants, in DIR/source/NAME-.../seed
 from __future__ import annotations
 
 import hashlib
-import json
 import math
-import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import product
 from pathlib import Path
 from typing import Any, Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import (
-    CheckpointError,
     ScenarioError,
     UsageError,
     describe_os_error,
     suggest_name,
 )
+from p2pftl.core.formats.stored_format import suppress_damage
 from p2pftl.core.plugins.policy_files import copy_policy_files, record_origins
 from p2pftl.experiments.comparison.grid_points import (
     format_grid_settings,
@@ -32,21 +30,26 @@ from p2pftl.experiments.comparison.grid_points import (
     parse_grid_axis,
 )
 from p2pftl.experiments.runner.checkpoints import find_resume_point
-from p2pftl.experiments.runner.code_identity import list_changed_modules
 from p2pftl.experiments.runner.run_folder import (
-    RUN_FILES,
-    RUN_SUBFOLDERS,
-    SCENARIO_FILE,
     SOURCE_FOLDER,
+    remove_run,
 )
-from p2pftl.reporting.results import summary
+from p2pftl.experiments.runner.run_identity import (
+    DataIdentity,
+    Difference,
+    list_differences,
+    read_settings,
+)
+from p2pftl.reporting.results.event_log import EVENTS_FILE
+from p2pftl.reporting.results.summary import is_finished, read_summary
+from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import BASE, MAX_VARIANTS, ScenarioLayers, load_source_task
 from p2pftl.scenario.methods import CUSTOM_METHOD, list_swapped_policies, name_method
 from p2pftl.scenario.parsing.error_messages import format_key_path
 from p2pftl.scenario.parsing.overrides import Override, Setting, make_setting, parse_override
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import NAME_PATTERN, Scenario
-from p2pftl.scenario.serialize import dump_scenario
+from p2pftl.scenario.serialize import dump_scenario, dump_settings, dump_yaml
 
 NAMED_POLICIES = ("cloud", "exchange", "knowledge", "algorithm", "aggregator")
 """Keys whose swapped policy becomes a part of the name of a scenario's own row."""
@@ -82,7 +85,7 @@ class Variant:
     is_base: bool = False
 
 
-@dataclass(frozen=True)
+@dataclass
 class RunSpec:
     """One run of a comparison: a variant with a seed.
 
@@ -98,6 +101,7 @@ class RunSpec:
     folder: Path
     source: RunSpec | None = None
     fold: int = 0
+    _data: DataIdentity | None = field(default=None, init=False, repr=False, compare=False)
 
     @property
     def repetition_label(self) -> str:
@@ -121,50 +125,41 @@ class RunSpec:
 
     @property
     def summary(self) -> Mapping[str, Any] | None:
-        """The run's summary, or None if the run is unfinished or used a different scenario."""
-        if not self._has_same_scenario:
-            return None
-        try:
-            content = json.loads((self.folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
-        except OSError, ValueError:
-            return None
+        """The run's summary, or None if the run is unfinished or has another identity."""
+        content = read_summary(self.folder)
         # A degraded run is a result too: with the same seed it would end the same way.
-        if isinstance(content, dict) and content.get("status") in ("done", "degraded"):
-            return content
-        return None
+        return content if is_finished(content) and not self.list_differences() else None
 
     @property
     def can_resume(self) -> bool:
-        """Whether the folder holds a resumable run of the same scenario."""
-        try:
-            return (
-                self._has_same_scenario
-                and find_resume_point(self.folder, self.scenario) is not None
-            )
-        except CheckpointError:
-            return False
+        """Whether the folder holds a resumable run of the same identity."""
+        if (self.folder / EVENTS_FILE).exists() and not self.list_differences():
+            with suppress_damage():
+                return find_resume_point(self.folder, self.scenario) is not None
+        return False
 
-    @property
-    def _has_same_scenario(self) -> bool:
-        """Whether the scenario saved in the run folder and its code are the planned ones."""
-        try:
-            text = (self.folder / SCENARIO_FILE).read_text(encoding="utf-8")
-        except OSError, ValueError:
-            return False
-        return text == self.scenario_text and not list_changed_modules(self.folder)
+    def build_federation(self) -> Federation:
+        """Read the run's data and divide them. They then count as the planned ones."""
+        federation = build_federation(self.scenario)
+        self._data = DataIdentity.from_federation(federation)
+        return federation
 
-    def prepare_folder(self) -> None:
-        """Remove the files of an earlier run and write the scenario.
+    def list_differences(self, fingerprints: Mapping[str, str] | None = None) -> list[Difference]:
+        """Return how the run in the folder differs from the planned one; see `run_identity`."""
+        if self._data is None and (self.folder / EVENTS_FILE).exists():
+            self.build_federation()
+        return list_differences(self.folder, self.scenario, self._data, fingerprints)
+
+    def prepare_folder(self, *, resume: bool = False) -> None:
+        """Write the scenario. Unless the run is to resume, remove the files of an earlier start.
 
         Raises:
             UsageError: E510 if the folder cannot be written
         """
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
-            for name in RUN_SUBFOLDERS:
-                shutil.rmtree(self.folder / name, ignore_errors=True)
-            for name in RUN_FILES:
-                (self.folder / name).unlink(missing_ok=True)
+            if not resume:
+                remove_run(self.folder)
             self.scenario_file.write_text(self.scenario_text, encoding="utf-8")
             copy_policy_files(self.scenario.files, self.scenario_file.parent)
             record_origins(self.scenario.files, self.scenario_file.parent)
@@ -473,10 +468,15 @@ def _build_source_run(scenario: Scenario, out: Path) -> RunSpec | None:
         return None
     task = pin_pretrained_model(load_source_task(scenario))  # as its run will record it
     # Without the seed, so that all seeds of one source task share a parent folder.
-    content = f"{scenario.source.overlap} {dump_scenario(replace(task, seed=0))}"
+    content = f"{scenario.source.overlap} {dump_yaml(dump_settings(replace(task, seed=0)))}"
     name = f"{task.name}-{hashlib.sha256(content.encode()).hexdigest()[:8]}"
     folder = out / SOURCE_FOLDER / name / f"seed-{scenario.seed}"
-    return RunSpec(f"{SOURCE_FOLDER}/{name}", scenario.seed, task, dump_scenario(task), folder)
+    if not folder.exists():  # the hash is another one after an upgrade, or a move of the data
+        for other in sorted(folder.parent.parent.glob(f"{task.name}-*/{folder.name}")):
+            if not any(one.key for one in list_differences(other, task)) and read_settings(other):
+                folder = other
+    variant = f"{SOURCE_FOLDER}/{folder.parent.name}"
+    return RunSpec(variant, scenario.seed, task, dump_scenario(task), folder)
 
 
 def _check_variant_name(name: str) -> str:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from p2pftl import __version__
 from p2pftl.experiments.comparison.grid_points import format_grid_point
-from p2pftl.experiments.comparison.run_matrix import NAMED_POLICIES, Variant
+from p2pftl.experiments.comparison.run_matrix import NAMED_POLICIES, RunSpec, Variant
 from p2pftl.experiments.comparison.tuning import TrialResult
 from p2pftl.scenario.load import describe_head_presets
 from p2pftl.scenario.methods import METHODS, describe_method, list_swapped_policies
@@ -22,6 +24,19 @@ def list_setting_notes(rows: Sequence[Variant], trials: Sequence[TrialResult]) -
         subject = "every variant" if len(names) == len(rows) > 2 else ", ".join(names)
         notes.append(f"{subject}: {note}")
     return notes
+
+
+def list_release_notes(specs: Sequence[RunSpec]) -> list[str]:
+    """Return a note for each other release of p2pftl that has computed rounds of some runs."""
+    counts = Counter(
+        release
+        for summary in filter(None, (spec.summary for spec in specs))
+        for release in {span["release"] for span in summary["releases"]} - {__version__}
+    )
+    return [
+        f"{count} of {len(specs)} runs have rounds that p2pftl {release} has computed"
+        for release, count in sorted(counts.items())
+    ]
 
 
 def _list_notes(row: Variant, trials: Sequence[TrialResult]) -> Iterator[str]:

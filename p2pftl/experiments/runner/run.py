@@ -17,6 +17,7 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import SinkPolicy
 from p2pftl.core.findings import Finding, Level
 from p2pftl.core.plugins.given_objects import list_given_objects
+from p2pftl.core.plugins.policy_files import record_origins
 from p2pftl.core.plugins.trust import is_trust_granted
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import label_activities, track_activity
@@ -25,10 +26,11 @@ from p2pftl.data.cache import workers
 from p2pftl.experiments.runner.checkpoints import (
     check_resumable,
     check_same_data,
+    find_resume_point,
     is_complete,
     read_name,
 )
-from p2pftl.experiments.runner.code_identity import fingerprint_code, record_code
+from p2pftl.experiments.runner.code_identity import fingerprint_code
 from p2pftl.experiments.runner.event_sinks import EventSink, OpenedSink, check_sinks
 from p2pftl.experiments.runner.finalize import RunOutcome, finish_run, log_outcome, read_outcome
 from p2pftl.experiments.runner.run_folder import (
@@ -40,6 +42,7 @@ from p2pftl.experiments.runner.run_folder import (
     TWINS_FOLDER,
     RunFolder,
 )
+from p2pftl.experiments.runner.run_identity import record_identity
 from p2pftl.experiments.runner.run_pass import (
     ExecutionOutcome,
     PlanExecution,
@@ -51,8 +54,9 @@ from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.results.checks import assess
 from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.finished_run import NO_TRANSFER_FOLDER
-from p2pftl.reporting.results.profiles import write_profiles
+from p2pftl.reporting.results.profiles import read_profiles, write_profiles
 from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
+from p2pftl.reporting.results.summary import is_finished, read_summary
 from p2pftl.scenario.actor_modules import list_actor_modules
 from p2pftl.scenario.federation import Federation, build_federation, profile_twins
 from p2pftl.scenario.plan import Plan, build_plan_from_federation
@@ -197,10 +201,22 @@ class _Stage:
     source: SourceStage | None = None
     with_source_weights: Federation | None = None
 
-    def write_scenario(self) -> None:
+    def write_scenario(self, federation: Federation) -> None:
         self.folder.write_scenario(dump_scenario(self.scenario), self.scenario.files)
         with self.folder.explain_write_errors():
-            record_code(self.scenario, self.folder.path)
+            record_origins(self.scenario.files, self.folder.path)
+            record_identity(self.folder.path, self.scenario, federation)
+
+    def prepare_to_resume(self, plan: Plan) -> None:
+        """Check the run in the folder before anything changes there, and save a finished one."""
+        path = self.folder.path
+        check_resumable(path, self.scenario, self.federation)
+        check_same_data(path, make_run_planned_event(plan))
+        read_profiles(path)  # refuses a newer format
+        if find_resume_point(path, plan.scenario) is None and is_finished(read_summary(path)):
+            notices.info(
+                f"the finished run has no checkpoint; it is kept in {self.folder.keep_copy()}"
+            )
 
 
 def _iterate_stages(
@@ -216,7 +232,9 @@ def _iterate_stages(
     path = Path(task.folder or target.folder.path / SOURCE_FOLDER)
     if task.folder is None:
         if not target.resume:
-            target.write_scenario()  # so that an interrupted source task can be resumed
+            target.write_scenario(
+                source.target
+            )  # so that an interrupted source task can be resumed
         show_note(f"source task {first.name}, seed {first.seed}: run first")
         resume = target.resume and (path / SCENARIO_FILE).exists()
         if not (resume and is_complete(path, first)):
@@ -336,8 +354,9 @@ class _StageRunner:
             The outcome of the main pass, and the outcomes of the finished baselines by folder name.
         """
         if stage.resume:
-            check_same_data(stage.folder.path, make_run_planned_event(plan))
-        stage.write_scenario()
+            stage.prepare_to_resume(plan)
+        assert stage.federation is not None
+        stage.write_scenario(stage.federation)
         stage.folder.remove_derived_files()
         with translate_disk_errors("the profiles"):
             write_profiles(stage.folder.path, profile_twins(plan, with_pixels=self.report))

@@ -16,9 +16,11 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, describe_os_error
+from p2pftl.core.formats.runs import IDENTITY_FILES
 from p2pftl.core.plugins.policy_files import CODE_FOLDER, PolicyFile, copy_policy_files
 from p2pftl.core.utils.file_lock import lock_file
 from p2pftl.core.utils.log_file import LOG_FILE, OLD_LOG_FILE, LogFile
+from p2pftl.core.utils.originals import list_originals
 from p2pftl.reporting.report.figures.folder import remove_figures
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.results import event_log, summary
@@ -42,6 +44,7 @@ SOURCE_FOLDER = run_report.SOURCE_FOLDER
 START_WEIGHTS_FOLDER = "start"
 PRIVACY_FOLDER = "privacy"
 NODES_FOLDER = "nodes"  # the nodes of a rehearsal
+SUPERSEDED_FOLDER = "_superseded"  # no variant of a comparison can have this name
 LOCK_FILE = ".lock"
 SINKS_FOLDER = "sinks"
 KEEP_SUFFIX = ".keep"  # such a file in SINKS_FOLDER stays when the run continues
@@ -51,6 +54,7 @@ RUN_FILES = (
     summary.SUMMARY_FILE,
     run_report.REPORT_FILE,
     PROFILES_FILE,
+    IDENTITY_FILES[0].name,
     LOG_FILE,
     OLD_LOG_FILE,
 )
@@ -109,7 +113,7 @@ class RunFolder:
         """
         with self.explain_write_errors():
             if not self._has_run:
-                self._remove_earlier_run()
+                remove_run(self.path)
             self._has_run = True
             (self.path / SCENARIO_FILE).write_text(scenario, encoding="utf-8")
             copy_policy_files(files, self.path)
@@ -122,6 +126,18 @@ class RunFolder:
             yield
         except OSError as error:
             raise self._build_access_error("written", error) from error
+
+    def keep_copy(self) -> Path:
+        """Copy the run, without its checkpoints, into its own folder, and return that copy.
+
+        Raises:
+            UsageError: E510, if the folder cannot be written
+        """
+        copy = choose_superseded_folder(self.path)
+        left_out = shutil.ignore_patterns(SUPERSEDED_FOLDER, STATE_FOLDER, LOCK_FILE)
+        with self.explain_write_errors():
+            shutil.copytree(self.path, copy, symlinks=True, ignore=left_out)
+        return copy
 
     def remove_derived_files(self) -> None:
         """Remove reports, figures and other derived files that are stale once a run resumes."""
@@ -150,7 +166,7 @@ class RunFolder:
             return
         self.log.disable()
         if self._has_run:
-            self._remove_earlier_run()
+            remove_run(self.path)
         for folder in reversed(self._created_folders):
             if any(folder.iterdir()):
                 return
@@ -232,12 +248,20 @@ class RunFolder:
             ) from None
         self._lock.callback(file.unlink, missing_ok=True)
 
-    def _remove_earlier_run(self) -> None:
-        remove_figures(self.path)
-        for name in RUN_SUBFOLDERS:
-            shutil.rmtree(self.path / name, ignore_errors=True)
-        for name in (*RUN_FILES, AUDIT_FILE, CASES_FILE):
-            (self.path / name).unlink(missing_ok=True)
+
+def remove_run(folder: Path) -> None:
+    """Delete the files of the run in a folder, and keep all others."""
+    remove_figures(folder)
+    for name in RUN_SUBFOLDERS:
+        shutil.rmtree(folder / name, ignore_errors=True)
+    files = [folder / name for name in (*RUN_FILES, AUDIT_FILE, CASES_FILE)]
+    for file in (*files, *list_originals(folder / event_log.EVENTS_FILE)):
+        file.unlink(missing_ok=True)
+
+
+def choose_superseded_folder(parent: Path) -> Path:
+    """Return PARENT/_superseded/TIME, a folder that does not exist yet."""
+    return _find_free_folder(parent / SUPERSEDED_FOLDER / time.strftime("%Y%m%d-%H%M%S"))
 
 
 def check_outside_scenario(out: Path, scenario: Path, what: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -25,7 +24,8 @@ from p2pftl.core.events.facts import SourceTaskInfo
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.data.cohort import Sample
-from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, SCENARIO_FILE, START_WEIGHTS_FOLDER
+from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, START_WEIGHTS_FOLDER
+from p2pftl.experiments.runner.run_identity import DataIdentity, list_differences
 from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.policies.attacks.interfaces import list_attackers
@@ -39,7 +39,6 @@ from p2pftl.scenario.load import load_source_task
 from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.scenario.source_task import MEAN_MODEL, SourceTask
 
 
@@ -111,7 +110,7 @@ class SourceStage:
             UsageError: E619, if the run is not complete or of another scenario; E510, if the
                 weights cannot be written
         """
-        source_summary = read_source_summary(folder, self.scenario)
+        source_summary = read_source_summary(folder, self.scenario, self.federation)
         file = self._write_start_weights(folder)
         with file.open("rb") as content:
             weights_digest = hashlib.file_digest(content, "sha256").hexdigest()[:32]
@@ -215,31 +214,31 @@ class SourceStage:
         return file
 
 
-def read_source_summary(folder: Path, scenario: Scenario) -> Mapping[str, Any]:
+def read_source_summary(
+    folder: Path, scenario: Scenario, federation: Federation
+) -> Mapping[str, Any]:
     """Return the summary of a source task's run, which must be a run of `scenario`.
 
     Raises:
         UsageError: E619, if there is no such run, or it was degraded or interrupted
     """
     again = "run the source task again, or leave source.folder out to run it automatically"
-    try:
-        text = (folder / SCENARIO_FILE).read_text(encoding="utf-8")
-        content = json.loads((folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
-    except OSError, ValueError:
+    if not (content := summary.read_summary(folder)):
         raise UsageError(
             codes.SOURCE_RUN_INCOMPLETE,
             "the folder holds no complete run of the source task (the pretraining scenario)",
             where=str(folder),
             fix=again,
-        ) from None
-    if text != dump_scenario(scenario):
+        )
+    if differences := list_differences(folder, scenario, DataIdentity.from_federation(federation)):
         raise UsageError(
             codes.SOURCE_RUN_INCOMPLETE,
-            f"the folder holds a run of a scenario other than {scenario.name} with this seed",
+            f"the folder holds a run of a scenario other than {scenario.name} with this seed:"
+            f" {differences[0].text}",
             where=str(folder),
             fix=again,
         )
-    if not isinstance(content, dict) or content.get("status") != "done":
+    if content.get("status") != "done":
         raise UsageError(
             codes.SOURCE_RUN_INCOMPLETE,
             "pretraining is unusable: the run of the source task was degraded or interrupted",

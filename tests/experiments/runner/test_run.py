@@ -96,6 +96,7 @@ def test_run_writes_expected_files_and_prints_report_path(first: CliResult) -> N
     assert (first.code, first.err) == (0, "")
     assert sorted(path.name for path in first.folder.iterdir()) == [
         "events.msgpack",
+        "identity.json",
         "local_baseline",
         "models",
         "p2pftl.log",
