@@ -321,7 +321,7 @@ def test_ingest_rejects_database_with_old_format_version(tmp_path: Path, change:
         intake.commit()
     with closing(sqlite3.connect(tmp_path / "sync.sqlite")) as db, db:
         db.execute(change)
-    with pytest.raises(CheckpointError, match=r"E505 .* another version"):
+    with pytest.raises(CheckpointError, match=r"E505 .* has format 3"):
         DicomIngest(tmp_path)
 
 

@@ -290,6 +290,7 @@ def test_old_series_get_a_full_period_after_restore(hospital: Hospital) -> None:
 def test_index_of_version_0_4_0_is_refused_and_keeps_its_series(hospital: Hospital) -> None:
     hospital.receive(0)
     hospital.bench.store.query("DROP TABLE uses")
+    hospital.bench.store.query("PRAGMA user_version = 0")
     for _ in range(2):  # the first attempt must not create the missing table
         with pytest.raises(CheckpointError, match="E505"):
             hospital.site.open_store()
