@@ -11,6 +11,7 @@ from typing import Any
 
 import msgpack
 import pytest
+import yaml
 
 import p2pftl
 from p2pftl.core import events
@@ -125,6 +126,17 @@ def test_stopped_run_refuses_corrected_labels(release: str, tmp_path: Path) -> N
     before = read_tree(folder)
     assert "the data have changed" in call(folder, f"run --resume stopped {LOCAL}", 2)
     assert read_tree(folder) == before
+
+
+def test_run_whose_classes_were_dealt_in_the_order_of_the_names_is_not_resumed(
+    tmp_path: Path,
+) -> None:
+    folder = unpack_release("0.7.0", tmp_path, "project")
+    file = folder / "stopped/scenario.yaml"
+    scenario = yaml.safe_load(file.read_text())
+    scenario["data"]["split"] = {"use": "pathological", "classes": 2}
+    file.write_text(yaml.safe_dump(scenario))
+    assert "an earlier release began the run" in call(folder, f"run --resume stopped {LOCAL}", 2)
 
 
 @pytest.mark.parametrize("release", RELEASES)

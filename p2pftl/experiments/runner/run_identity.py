@@ -26,6 +26,7 @@ import yaml
 from p2pftl.core.formats.runs import IDENTITY, IDENTITY_FILES
 from p2pftl.core.plugins.given_objects import OBJECT_PREFIX, get_object_name
 from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.data.split import Pathological
 from p2pftl.experiments.runner.code_identity import (
     describe_code,
     find_identity_file,
@@ -37,6 +38,7 @@ from p2pftl.experiments.runner.run_folder import SCENARIO_FILE, SOURCE_FOLDER
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_plan
 from p2pftl.reporting.results.summary import read_summary
 from p2pftl.scenario.federation import Federation
+from p2pftl.scenario.loaders import count_items_by_loader
 from p2pftl.scenario.parsing.conversion import convert_scenario
 from p2pftl.scenario.parsing.yaml_text import Document
 from p2pftl.scenario.schema import Scenario
@@ -69,12 +71,15 @@ class DataIdentity:
         checksum: see `Catalogue.checksum`
         counts: the numbers of training, validation and test images of each twin
         inputs: the digest of the division, and of each further named file by its key
+        needs_division: whether only a recorded division shows that a run is the same. Release 0.7.0
+            recorded none, dealt out classes in the order of the names, and pooled unmixed sites.
     """
 
     checksum: str
     classes: tuple[str, ...]
     counts: Mapping[str, tuple[int, ...]]
     inputs: Mapping[str, str]
+    needs_division: bool = False
 
     @classmethod
     def from_federation(cls, federation: Federation) -> DataIdentity:
@@ -85,7 +90,12 @@ class DataIdentity:
             for name, shard in federation.shards.items()
         }
         inputs = {_DIVISION: _hash_division(federation), **dict(_hash_named_files(federation))}
-        return cls(catalogue.checksum, tuple(catalogue.classes), counts, inputs)
+        scenario = federation.scenario
+        needs_division = isinstance(scenario.data.split, Pathological)
+        if scenario.pooled:
+            loaders = count_items_by_loader(federation.shards.values())
+            needs_division |= loaders.keys() != {scenario.training.loader}
+        return cls(catalogue.checksum, tuple(catalogue.classes), counts, inputs, needs_division)
 
 
 def record_identity(folder: Path, scenario: Scenario, federation: Federation) -> None:
@@ -219,8 +229,11 @@ def _compare_data(folder: Path, scenario: Scenario, data: DataIdentity) -> Itera
     if plan.data_checksum not in ("", data.checksum) or plan.classes != data.classes:
         text = "the data have changed since the run was started, in images, labels or patients"
         yield Difference(text, fix)
+    elif _DIVISION not in inputs and data.needs_division:
+        text = "an earlier release began the run, and divided or batched these cases differently"
+        yield Difference(text, "finish it with that release")
     elif _DIVISION in changed or counts != data.counts:
-        yield Difference(_OTHER_DIVISION, fix)
+        yield Difference(_OTHER_DIVISION, "use the same files and the same release of p2pftl")
     for key in changed:
         if key != _DIVISION:
             yield Difference(f"the content of {key} has changed since the run was started", fix)
