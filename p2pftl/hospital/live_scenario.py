@@ -29,6 +29,9 @@ from p2pftl.hospital.membership.federation_file import ENDLESS_ROUNDS, ScenarioS
 from p2pftl.hospital.membership.outgoing import PUBLIC_TEST_DISCLOSURE
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.standardisation import DISCLOSURE, find_standardised_head
+from p2pftl.policies.robust import GeometricMedian
+from p2pftl.scenario.checks import find_conflicts
+from p2pftl.scenario.ignored_settings import list_ignored_settings
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.participant_factory import ParticipantFactory
@@ -36,7 +39,7 @@ from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.rescans import list_given_keys
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.serialize import dump_scenario, dump_yaml
+from p2pftl.scenario.serialize import dump_scenario, dump_settings, dump_yaml
 from p2pftl.scenario.twin_section import COMPUTE_KEYS
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.links import Link
@@ -68,6 +71,13 @@ def make_live_settings(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
     for key, problem, fix in _find_unsupported_settings(scenario):
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=key, fix=fix)
     scenario = pin_pretrained_model(scenario)
+    notes = []
+    if robust := _make_robust(scenario):
+        scenario = robust
+        notes.append(
+            "aggregator: set to geometric_median, so that one faulty site cannot spoil the others'"
+            " models; to average, state aggregator: weighted_mean"
+        )
     values = parse_yaml(dump_scenario(scenario), scenario.name).value
     ignored = [
         key
@@ -75,7 +85,6 @@ def make_live_settings(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
         if getattr(scenario, key) not in (None, (), False, Link(), Uplinks())
     ]
     ignored = [key for key in ignored if key != "local_baseline"]  # sites train a baseline anyway
-    notes = []
     if ignored:
         notes.append(f"{', '.join(ignored)}: ignored, because only the simulator has them")
     if scenario.privacy and scenario.privacy.randomness == "seed":
@@ -93,6 +102,23 @@ def make_live_settings(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
         values["model"] |= {"config_file": config_file, "weights": model.checkpoint}
     force_safe_settings(values)
     return values, notes
+
+
+def _make_robust(scenario: Scenario) -> Scenario | None:
+    """Return the scenario with a robust rule, or None if the user or the protocol rules one out."""
+    is_plain_gossip = scenario.uses_gossip and not (
+        scenario.exchange or scenario.cloud or scenario.knowledge
+    )
+    if not (scenario.has_default_aggregator and is_plain_gossip):
+        return None
+    topology = scenario.build_topology()
+    if all(len(topology.possible_neighbours(name)) < 2 for name in topology.names):
+        return None  # two models have no majority
+    # With `attackers: 0`, the rule also merges while sites are absent, and refuses no honest site.
+    robust = replace(scenario, aggregator=GeometricMedian(attackers=0))
+    overrides_settings = list_ignored_settings(robust) != list_ignored_settings(scenario)
+    has_conflict = any(find_conflicts(robust, dump_settings(robust)))
+    return None if overrides_settings or has_conflict else robust
 
 
 def force_safe_settings(values: dict[str, Any]) -> None:

@@ -81,6 +81,10 @@ class RobustAggregator(Aggregator):
         """The minimum number of received updates that the rule needs."""
         return self.count_needed_neighbours(self.attackers)
 
+    @property
+    def expects_attackers(self) -> bool:
+        return self.attackers > 0
+
     def tolerates_label_skew(self, training: TrainingConfig) -> bool:
         """Return whether the rule tolerates label skew under this training configuration.
 

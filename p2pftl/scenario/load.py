@@ -452,6 +452,7 @@ def _create_scenario(document: Document, folder: Path) -> tuple[Scenario, Confli
     scenario = adapt_data_settings_to_model(scenario, data if isinstance(data, dict) else {})
     scenario = choose_default_embeddings(scenario, document.value)
     scenario = mark_default_batch(scenario, document.value)
+    scenario = replace(scenario, has_default_aggregator="aggregator" not in document.value)
     conflict = find_method_conflict(scenario)
     return scenario, conflict or next(find_conflicts(scenario, document.value), None)
 

@@ -139,13 +139,14 @@ class Scenario:
             for none
         exchange: protocol that spreads models or statistics beyond direct neighbours, or null to
             merge only the neighbours' models
-        aggregator: how a twin merges received models into its own
+        aggregator: how a twin merges received models into its own. Live gossip defaults to
+            geometric_median where its protocol allows that (docs/how-to/attacks.md)
         codec: how the parameters of a model are encoded for sending
         partners: which neighbours a twin exchanges models with in a round
         pace: how long a twin waits for the models of its neighbours
         mixing: weight of each neighbour when models are merged
-        update_filter: whether the twins and the cloud reject absurdly large updates. With a robust
-            aggregator, they also reject inverted and outlying ones
+        update_filter: whether the twins and the cloud reject absurdly large and inverted models,
+            and a twin checks its own training. With a robust aggregator, they also reject outliers
         cloud: a central server that merges the twins' models, or null for no server
         secure_aggregation: mask the sites' values so that only their sum is revealed, or null to
             disable masking
@@ -192,6 +193,8 @@ class Scenario:
         head_presets: the values that `fill_presets` chose for training a head, by dotted key; not
             a key of the file
         load_notes: what another method or `--live` left out; not a key of the file
+        has_default_aggregator: whether neither the user nor the method has chosen `aggregator`; not
+            a key of the file
         loaders: the settings of each twin's `DataLoader`, if they differ; not a key of the file
         runs_at_live_site: whether the scenario runs at a live site, without a common test set
         seed_chosen: whether the seed was chosen because the file gives none; not a key of the file
@@ -278,6 +281,7 @@ class Scenario:
         default_factory=dict, compare=False, metadata={"key": False}
     )
     load_notes: tuple[str, ...] = field(default=(), compare=False, metadata={"key": False})
+    has_default_aggregator: bool = field(default=False, compare=False, metadata={"key": False})
     loaders: Mapping[str, LoaderSettings] = field(
         default_factory=dict, compare=False, metadata={"key": False}
     )
@@ -461,10 +465,10 @@ class Scenario:
 
     @property
     def has_robust_rule(self) -> bool:
-        """Whether the twins or the cloud merge by a rule that is meant to tolerate attackers."""
+        """Whether the twins or the cloud merge by a rule that expects attackers."""
         if self.cloud and self.cloud.coordinator.robust_rule:
             return True
-        return self.uses_gossip and self.aggregator.is_robust
+        return self.uses_gossip and self.aggregator.expects_attackers
 
     @property
     def filters_updates(self) -> bool:

@@ -147,8 +147,13 @@ class Aggregator(Component, ABC):
 
     @property
     def is_robust(self) -> bool:
-        """Whether the rule tolerates an attacker among many peers. The filter is then strict."""
+        """Whether the rule tolerates an attacker among many peers."""
         return self.count_tolerated_attackers(_MANY_NEIGHBOURS) > 0
+
+    @property
+    def expects_attackers(self) -> bool:
+        """Whether the update filter is strict, at the risk of refusing an honest twin."""
+        return self.is_robust
 
     def discount_attackers(self, refused: int) -> Aggregator:
         """Return the policy to use after the update filter has rejected `refused` updates.

@@ -35,8 +35,10 @@ from tests.support.hospital.nodes import (
 from tests.support.hospital.site_runs import init_one_site, run_one_site
 from tests.support.waiting import PATIENCE
 
+MEAN = {"aggregator": "weighted_mean"}  # unless it is stated, only a simulation has the mean
 KINDS: dict[str, dict[str, Any]] = {
-    "plain": {},
+    "plain": MEAN,
+    "median": {"aggregator": {"use": "geometric_median", "attackers": 0}},
     "cloud": {"method": "fedavg"},
     "secure": {"method": "gossip_exact", "secure_aggregation": {}},
     "secure cloud": {"method": "fedavg", "secure_aggregation": {}},
@@ -83,14 +85,14 @@ def test_live_segmentation_run_produces_same_models_as_simulation(tmp_path: Path
     data = {"use": "synthetic_volumes", "patients": 9, "slices": 8, "size": 32, "cache": "cache"}
     scenario = {key: part for key, part in SCENARIO.items() if key != "model"}
     rehearse_and_simulate(
-        tmp_path, scenario | {"task": "segmentation", "data": data}, "--executor=local"
+        tmp_path, scenario | MEAN | {"task": "segmentation", "data": data}, "--executor=local"
     )
 
 
 @pytest.mark.slow
 @pytest.mark.ray
 def test_live_run_on_ray_produces_same_models_as_simulation(tmp_path: Path) -> None:
-    (tmp_path / "s.yaml").write_text(yaml.safe_dump(make_scenario(tmp_path)))
+    (tmp_path / "s.yaml").write_text(yaml.safe_dump(make_scenario(tmp_path, **MEAN)))
     command = [sys.executable, "-m", "p2pftl", "run", "s.yaml", "--live", "--out=live"]
     subprocess.run(command, cwd=tmp_path, check=True, timeout=PATIENCE)
     assert p2pftl(tmp_path, "run", "s.yaml", "--executor=local", "--out=simulated").exit_code == 0

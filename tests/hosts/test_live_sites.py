@@ -73,6 +73,7 @@ def test_live_models_match_simulation_despite_firewalls_and_clock_skew(
         site.prefix += ["faketime", "-m", "--exclude-monotonic", "-f", offset]
     changes = {"rounds": 8, "pace": {"use": "synchronous", "deadline": 60}}
     changes["live"] = {"round_seconds": 5}
+    changes["aggregator"] = "weighted_mean"  # unless it is stated, only a simulation has the mean
     federate(sites, **changes)
     for site in sites:
         site.start(executor=None)

@@ -30,6 +30,7 @@ def read_evaluation(folder: Path) -> dict[str, Any]:
 def test_live_local_baseline_matches_simulation(tmp_path: Path, task: str) -> None:
     table = write_sites(tmp_path, signal=6, patients=25)
     scenario = describe_scenario(table) | {"method": "gossip", "task": task, "local_baseline": True}
+    scenario["aggregator"] = "weighted_mean"  # a live run would choose a robust rule
     if task != "classification":
         text = table.read_text("utf-8").replace(",ill,", ",1,").replace(",normal,", ",0,")
         table.write_text(text.replace("label", "ill"), "utf-8")
