@@ -117,6 +117,7 @@ class LocalTrainingResult:
         optimizer_state: optimizer state for the next round, or None
         algorithm_state: state of the twin's algorithms after this training, or None
         metrics: the further numbers that a user's loop has returned, by name
+        is_harmful: see the event `TrainingChecked`; None if the model was not checked
     """
 
     vector: Vector
@@ -127,6 +128,7 @@ class LocalTrainingResult:
     optimizer_state: OptimizerState | None = None
     algorithm_state: AlgorithmState | None = None
     metrics: Mapping[str, float] = field(default_factory=dict)
+    is_harmful: bool | None = None
 
 
 class Task(Protocol):
@@ -173,7 +175,7 @@ class Task(Protocol):
         """Return the metrics of `vector` after `round`; empty if the split has no samples.
 
         Args:
-            split: "validation" or "test"
+            split: "train", "validation" or "test"
         """
         ...
 
@@ -210,7 +212,7 @@ class PostprocessingTask(Protocol):
 
 
 class TrainingDiverged(P2pftlError):
-    """Local training ended with a loss or parameters that are not finite (E340)."""
+    """Local training gave values that are not finite, or an inverted model (E340)."""
 
 
 @dataclass(frozen=True)

@@ -214,30 +214,37 @@ class Federation:
         return (
             *self.catalogue.notes,
             *self._note_unused_images(),
-            *self._note_uneven_test_set(),
+            *self._note_foreign_test_images(),
             *self.rescan_notes,
         )
 
-    def _note_uneven_test_set(self) -> Iterator[str]:
-        """Yield warnings if the data's own test set does not come from the training sites."""
-        if not self._has_real_sites or self.scenario.data.folds:
-            return
-        left_out = {one for shard in self.left_out_shards.values() for one in shard.test}
-        samples = [one for one in self.catalogue.samples if one not in left_out]
-        tested = Counter(one.site or one.scanner for one in samples if one.split == "test")
-        trained = {one.site or one.scanner for one in samples if one.split != "test"}
+    def _note_foreign_test_images(self) -> Iterator[str]:
+        """Yield a warning if the data's own test set does not come from the training sites."""
+        tested, trained = self._count_given_test_images()
         if foreign := sum(tested[site] for site in tested.keys() - trained - {""}):
             yield (
                 f"{codes.SCANNER_MISMATCH} {foreign} of {tested.total()} test images are from no"
                 " training site, but count in the results of those sites; to score them apart,"
                 " name their site in data.left_out_sites"
             )
-        if tested and trained - tested.keys() and self.scenario.evaluate.lead != "all":
-            yield (
-                f"{codes.SCANNER_MISMATCH} the data's test set covers"
-                f" {len(trained & tested.keys())} of {len(trained)} training sites, so results by"
-                " site can mislead; evaluate.lead: all scores every model on the whole test set"
-            )
+
+    def choose_lead(self) -> Self:
+        """Score every model on the whole test set, if the data's own leaves out a training site."""
+        scenario = self.scenario
+        tested, trained = self._count_given_test_images()
+        if scenario.evaluate.lead != "auto" or not (tested and trained - tested.keys()):
+            return self
+        evaluate = replace(scenario.evaluate, lead="all")
+        return replace(self, scenario=replace(scenario, evaluate=evaluate))
+
+    def _count_given_test_images(self) -> tuple[Counter[str], set[str]]:
+        """Count each real site's images in the data's own test set, and name the training sites."""
+        if not self._has_real_sites or self.scenario.data.folds:
+            return Counter(), set()
+        left_out = {one for shard in self.left_out_shards.values() for one in shard.test}
+        samples = [one for one in self.catalogue.samples if one not in left_out]
+        tested = Counter(one.site or one.scanner for one in samples if one.split == "test")
+        return tested, {one.site or one.scanner for one in samples if one.split != "test"}
 
     def _note_unused_images(self) -> Iterator[str]:
         """Yield a warning about images that the split assigned to no twin."""
@@ -284,6 +291,7 @@ class Federation:
             knowledge=scenario.knowledge,
             update_filter=scenario.update_filter and not scenario.secure_aggregation,
             has_strict_filter=scenario.has_robust_rule,
+            checked_twins=_list_checked_twins(scenario, self.topology.names),
             cloud=cloud.build_settings() if cloud else None,
             evaluate=scenario.evaluate.every,
             seconds_per_sample=scenario.training.seconds_per_sample,
@@ -660,7 +668,7 @@ def build_federation(scenario: Scenario) -> Federation:
         rescan_notes=tuple(rescan_notes),
         setting_findings=setting_findings,
     )
-    return federation.check_operating_point().fit_task_to_data()
+    return federation.choose_lead().check_operating_point().fit_task_to_data()
 
 
 def _adopt_detected_colour(scenario: Scenario, catalogue: Catalogue) -> Scenario:
@@ -672,6 +680,21 @@ def _adopt_detected_colour(scenario: Scenario, catalogue: Catalogue) -> Scenario
         check_colour_is_declared(scenario, catalogue)
     source = replace(source, colour=True)  # type: ignore[type-var]
     return replace(scenario, data=replace(scenario.data, source=source))
+
+
+def _list_checked_twins(scenario: Scenario, names: Sequence[str]) -> frozenset[str]:
+    """Return the twins whose training may be faulty: it is the user's code, or unlike the others'.
+
+    With privacy, a twin's data must not decide whether it sends. An algorithm that sends values,
+    such as control variates, may rightly move a model away from its twin's optimum.
+    """
+    algorithm = scenario.algorithm
+    is_exempt = scenario.privacy or (algorithm and algorithm.sends)
+    if is_exempt or not (scenario.update_filter and scenario.exchanges_models):
+        return frozenset()
+    if scenario.training.function or algorithm:
+        return frozenset(names)
+    return frozenset(name for name, twin in scenario.twins.items() if twin.training)
 
 
 def _choose_randomness(scenario: Scenario, catalogue: Catalogue) -> Scenario:

@@ -141,8 +141,9 @@ class EvaluateSection(Component):
             tested on a fixed panel of sites
         lead: the test patients of the headline result: each site's "own", those of "all" sites, or
             those of the "left_out" sites. "auto" is "own" if the twins are true sites or unlike
-            simulated scanners, and "all" for a partition such as iid or dirichlet. With "auto",
-            learning curves and the weakest twin always use the patients of all sites
+            simulated scanners, and "all" for a partition such as iid or dirichlet, or if the data's
+            own test set leaves out a site. With "auto", learning curves and the weakest twin always
+            use the patients of all sites
         positive_class: the class that a binary classifier should detect. With null, if one class
             has a name like "normal", the other class is positive; otherwise the second class is
         threshold: probability above which a model predicts the positive class, or "youden" to

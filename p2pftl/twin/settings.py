@@ -54,6 +54,7 @@ class ProtocolSettings:
         knowledge: distils from received models, None without distillation
         update_filter: whether implausible models are refused before a merge
         has_strict_filter: whether the update filter also applies the tests of a robust method
+        checked_twins: the twins that check their own training; see `p2pftl.twin.training_check`
         evaluate: number of rounds from one evaluation of the models to the next
         seconds_per_sample: training time per sample for a twin of speed 1, virtual s
         save_predictions: whether to record the predictions for each test image after the last round
@@ -126,6 +127,7 @@ class ProtocolSettings:
     awaited: frozenset[str] | None = None
     shares_test_scores: bool = True
     has_strict_filter: bool = False
+    checked_twins: frozenset[str] = frozenset()
     threads: int = 1
     panel: frozenset[str] | None = None
     panel_sites: tuple[str, ...] = ()

@@ -88,6 +88,7 @@ from p2pftl.twin.model_merge import take_current_model
 from p2pftl.twin.privacy_budget import PrivacyBudget
 from p2pftl.twin.security.keys import ParticipantKeys
 from p2pftl.twin.settings import ProtocolSettings
+from p2pftl.twin.training_check import check_training
 from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
 from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader
 from p2pftl.twin.transport.value_checks import clip_variances
@@ -286,7 +287,15 @@ class Twin:
                 return trainer.train_locally(self.vector, started.round, data, state, **options)
 
         try:
-            return self.algorithms.run_training(train_on, started.round, started.data)
+            before = self.vector
+            result = self.algorithms.run_training(train_on, started.round, started.data)
+            if result is None or self.name not in self.settings.checked_twins:
+                return result
+            leading = self.settings.metrics.leading
+            with use_threads(self.settings.threads):
+                return check_training(
+                    self.task, before, result, started.round, started.data, leading
+                )
         except TrainingDiverged as error:
             return error
 
@@ -480,6 +489,10 @@ class Twin:
                 factor=factor,
             )
         )
+        if (is_harmful := result.is_harmful) is not None:
+            self.emit(
+                events.TrainingChecked(t=t, twin=self.name, round=number, is_harmful=is_harmful)
+            )
 
     def _adopt_trained_vector(self, vector: Vector) -> float:
         """Apply the change that training has made, and return the factor by which it counts."""

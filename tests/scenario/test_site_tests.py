@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
+import numpy as np
 import pytest
+from PIL import Image
 
 from p2pftl.core.errors import ScenarioError
 from p2pftl.reporting.results.formatting import format_test_sets
+from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.support.scenario.scenario_text import Write
@@ -40,3 +44,27 @@ def test_plan_reports_test_set_sizes_and_held_out_site(write: Write) -> None:
     few = format_test_sets(compile_plan(load_scenario(write())).to_plan_info()["data"])
     assert "data.test" in few
     assert "data.left_out_sites" in few
+
+
+@pytest.mark.parametrize(
+    ("tested", "stated", "expected"),
+    [(["east"], "auto", "all"), (["east"], "own", "own"), (["east", "west"], "auto", "auto")],
+)
+def test_given_test_set_that_leaves_out_a_site_is_scored_as_a_whole(
+    tested: list[str], stated: str, expected: str, write: Write, tmp_path: Path
+) -> None:
+    generator = np.random.default_rng(0)
+    lines = ["file,label,patient,site,split"]
+    for number in range(40):
+        site = ("east", "west")[number // 20]
+        split = "test" if site in tested and number % 20 < 4 else "train"
+        pixels = generator.integers(0, 256, (32, 32), np.uint8)
+        Image.fromarray(pixels).save(tmp_path / f"{number}.png")
+        lines.append(f"{number}.png,{'ab'[number % 2]},p{number},{site},{split}")
+    (table := tmp_path / "table.csv").write_text("\n".join(lines))
+    file = write(
+        data=f"{{use: images, manifest: {table}, size: 32, split: site}}",
+        topology="{use: complete, twins: 2}",
+        evaluate=f"{{lead: {stated}}}",
+    )
+    assert build_federation(load_scenario(file)).scenario.evaluate.lead == expected

@@ -38,6 +38,7 @@ from p2pftl.core.events.learning import RoleChanged as RoleChanged
 from p2pftl.core.events.learning import RoundDone as RoundDone
 from p2pftl.core.events.learning import Scored as Scored
 from p2pftl.core.events.learning import TrainingCarriedOver as TrainingCarriedOver
+from p2pftl.core.events.learning import TrainingChecked as TrainingChecked
 from p2pftl.core.events.learning import TrainingFinished as TrainingFinished
 from p2pftl.core.events.learning import TrainingRejected as TrainingRejected
 from p2pftl.core.events.learning import TrainingStarted as TrainingStarted

@@ -104,10 +104,22 @@ class TrainingCarriedOver(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingRejected(Event):
-    """Local training gave non-finite parameters; the twin keeps its previous ones."""
+    """Local training gave non-finite or inverted parameters; the twin keeps its previous ones."""
 
     round: int
     reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingChecked(Event):
+    """Local training changed the model beyond recognition, so the twin scored it before sending.
+
+    Attributes:
+        is_harmful: whether the model has become worse on the twin's own training data
+    """
+
+    round: int
+    is_harmful: bool
 
 
 @dataclass(frozen=True, kw_only=True)

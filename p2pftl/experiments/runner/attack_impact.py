@@ -1,4 +1,4 @@
-"""Mark a run as degraded if attacks may have affected it."""
+"""Mark a run as degraded if attacks or a faulty twin may have affected it."""
 
 from __future__ import annotations
 
@@ -112,3 +112,35 @@ class AttackImpactCheck:
                 " the rule is known to tolerate (docs/how-to/attacks.md)"
             )
         return reasons
+
+
+class FaultyTwinCheck:
+    """An event sink that finds the twins that have repeatedly sent harmful training to the others.
+
+    If the training of most other twins is erratic too, the cause is a common setting such as the
+    learning rate, and no twin is blamed.
+    """
+
+    def __init__(self) -> None:
+        self._trained: set[str] = set()
+        self._erratic: set[str] = set()
+        self._harmful: Counter[str] = Counter()
+
+    def __call__(self, event: events.Event) -> None:
+        if isinstance(event, events.TrainingFinished):
+            self._trained.add(event.twin)
+        elif isinstance(event, events.TrainingChecked):
+            self._erratic.add(event.twin)
+            self._harmful[event.twin] += event.is_harmful
+
+    @property
+    def reasons(self) -> list[str]:
+        """A description of each faulty twin."""
+        if 2 * len(self._erratic) > len(self._trained):
+            return []
+        faulty = {name: count for name, count in self._harmful.items() if count > 1}
+        return [
+            f"in {count} rounds, the training of {name} changed its model beyond recognition and"
+            " made it worse on its own data, and the other twins got that model; check its training"
+            for name, count in sorted(faulty.items())
+        ]

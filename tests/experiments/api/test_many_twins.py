@@ -44,6 +44,7 @@ def run_sites(sites: int, **settings: Any) -> tuple[p2pftl.Run, Counter[int]]:
         train=train,
         evaluate=evaluate,
         monitor={"size": "max"},
+        update_filter=False,  # a twin would also score the wild steps of this `train`
         **{"rounds": ROUNDS, "seed": 1, "quiet": True, "report": False, **settings},
     )
     return run, scored
