@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -256,7 +256,7 @@ class _SiteRun:
             admission.members,
             self.folder,
             {
-                name: self._make_hosted(name, journal.earlier)
+                name: self._make_hosted(name, journal.read_earlier())
                 for name in site.config.participant_names
             },
             RunClock(last + downtime if last else 0.0),
@@ -267,7 +267,7 @@ class _SiteRun:
         self._saved_profiles: Profiles = {}
         for name in site.config.twins:
             self._profile_data(name)
-        self._remote_events = RemoteEventFeed(self.node, planned, journal.earlier)
+        self._remote_events = RemoteEventFeed(self.node, planned, journal.read_earlier())
         self._sent_statuses = AppendLog(self.folder / SENT_STATUSES)
         self._last_status: object = None
         self._saved_models: set[str] = set()  # finished twins whose models are saved
@@ -665,7 +665,7 @@ class _SiteRun:
         }
         return replace(planned, facts={**planned.facts, "live": live})
 
-    def _make_hosted(self, name: str, earlier: Sequence[events.Event]) -> HostedParticipant:
+    def _make_hosted(self, name: str, earlier: Iterable[events.Event]) -> HostedParticipant:
         """Prepare the factory and the status accumulator of a local twin or the cloud."""
         assert self.plan is not None
         site = self.admission.site

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -20,7 +20,7 @@ def make_private_folder(folder: Path) -> None:
 
 def write_atomically(
     path: Path,
-    data: bytes | memoryview | str | Sequence[bytes | memoryview],
+    data: bytes | memoryview | str | Iterable[bytes | memoryview],
     *,
     mode: int = 0o666,
     durable: bool = False,

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 from p2pftl.core import events
@@ -21,9 +22,6 @@ class EventJournal(SinkGroup):
 
     Recorded wall times count only the time during which the node was running.
 
-    Attributes:
-        earlier: the events of earlier starts, except `RunPlanned` and `RunFinished`
-
     Raises:
         CheckpointError: E509 if the disk is full, E505 if a newer release has written the log
     """
@@ -32,27 +30,26 @@ class EventJournal(SinkGroup):
         self, folder: Path, planned: events.RunPlanned, sinks: Sequence[EventSink]
     ) -> None:
         super().__init__(sinks)
-        file = folder / event_log.EVENTS_FILE
-        stored = []
-        with suppress_damage():  # no file yet, or a power failure has damaged its end
-            for entry in event_log.read_events(file):
-                stored.append(entry)  # noqa: PERF402
-        planned = event_log.continue_plan(planned, (event for _, event in stored))
-        past = [
-            one for one in stored if not isinstance(one[1], events.RunPlanned | events.RunFinished)
-        ]
-        self.earlier = [event for _, event in past]
+        self._file = file = folder / event_log.EVENTS_FILE
+        planned = event_log.continue_plan(planned, (event for _, event in self._read_file()))
         self._digest = event_log.EventDigest()
         self._log = AppendLog(file)
-        self._start = time.monotonic() - (past[-1][0] if past else 0.0)
+        self._start = time.monotonic()
+        self._earlier_count = 0
         # Rewrite the file, because a killed node may have left a truncated event at its end.
-        entries = [self._pack(event, wall) for wall, event in [(0.0, planned), *past]]
         with translate_disk_errors("the events"):
             event_log.keep_original_log(file)
-            write_atomically(file, entries, mode=0o600)
+            write_atomically(file, self._pack_earlier(planned), mode=0o600)
         self.send(planned)
-        for event in self.earlier:
+        for event in self.read_earlier():
             self.send(event, replayed=True)
+
+    def read_earlier(self) -> Iterator[events.Event]:
+        """Yield the events of earlier starts, except `RunPlanned` and `RunFinished`.
+
+        They are read from the file one by one, because a node may have run for years.
+        """
+        return (event for _, event in islice(self._read_file(), 1, 1 + self._earlier_count))
 
     def __call__(self, event: events.Event) -> None:
         self._log.append(self._pack(event, self.wall_seconds))
@@ -68,6 +65,21 @@ class EventJournal(SinkGroup):
     def digest(self) -> str:
         """Digest of the events so far."""
         return self._digest.hexdigest
+
+    def _read_file(self) -> Iterator[tuple[float, events.Event]]:
+        with suppress_damage():  # no file yet, or a power failure has damaged its end
+            yield from event_log.read_events(self._file)
+
+    def _pack_earlier(self, planned: events.RunPlanned) -> Iterator[bytes]:
+        """Yield the content of the new file, count its events, and continue their wall time."""
+        yield self._pack(planned, 0.0)
+        last_wall = 0.0
+        for wall, event in self._read_file():
+            if not isinstance(event, events.RunPlanned | events.RunFinished):
+                self._earlier_count += 1
+                last_wall = wall
+                yield self._pack(event, wall)
+        self._start = time.monotonic() - last_wall
 
     def _pack(self, event: events.Event, wall: float) -> bytes:
         packed = events.pack_event(event)
