@@ -745,7 +745,8 @@ class RunState:
             for round in sorted(history)[:-KEPT_ROUNDS]:
                 del history[round]
         for row in self.rows.values():
-            for scores in row.best_scores, *row.headline_scores.values():
+            del row.best_scores[:-KEPT_ROUNDS]
+            for scores in row.headline_scores.values():
                 del scores[:-KEPT_ROUNDS]
 
     def _on_cloud_merged(self, event: events.CloudMerged) -> None:
