@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, describe_os_error, relocate_errors
+from p2pftl.core.errors import CheckpointError, describe_os_error
 from p2pftl.core.events import EVENT_TYPES, PrivacySpent, restore_event
 from p2pftl.core.formats.runs import EVENT_LOG
 from p2pftl.core.utils.atomic_write import make_private_folder, sync_folder, write_atomically
@@ -278,6 +278,7 @@ class CheckpointHistory:
                     check_state_file(memoryview(_read_file(folder / file, "checkpoint")))
             except CheckpointError as error:
                 if error.code == codes.INCOMPATIBLE_VERSION:
+                    error.where = str(folder)
                     raise
                 # A folder without its contents file was never committed, so it is not damaged.
                 if error.code != codes.RUN_NOT_FOUND or (folder / CONTENTS_FILE).exists():
@@ -298,12 +299,11 @@ def _read_contents(folder: Path) -> Checkpoint:
     """Read a checkpoint's contents. Its last entry is the format of the events that it holds."""
     file = folder / CONTENTS_FILE
     types = RunProgress, SavedParticipant, SchedulerState
-    with relocate_errors(lambda where: where or str(file)):
-        files, scheduler, progress, *stated = unpack_state(
-            _read_file(file, "checkpoint"), types, raw=EVENT_TYPES
-        )
-        found = stated[0] if stated else 0
-        held = [(n, restore_event(kind, fields, found)) for n, (kind, fields) in scheduler.held]
+    files, scheduler, progress, *stated = unpack_state(
+        _read_file(file, "checkpoint"), types, raw=EVENT_TYPES
+    )
+    found = stated[0] if stated else 0
+    held = [(n, restore_event(kind, fields, found)) for n, (kind, fields) in scheduler.held]
     return Checkpoint(folder, files, replace(scheduler, held=held), progress)
 
 

@@ -265,6 +265,13 @@ def test_file_of_a_newer_release_is_refused_by_name_and_nothing_changes(
     assert read_tree(folder) == before
 
 
+def test_checkpoint_of_0_6_0_is_refused_by_its_format_and_nothing_changes(tmp_path: Path) -> None:
+    folder = unpack_release("0.6.0", tmp_path, "project")
+    before = read_tree(folder)
+    assert re.search(r"E505 \S*checkpoint-\d+: .* format 12", call(folder, RESUME, 2))
+    assert read_tree(folder) == before
+
+
 def test_live_node_leaves_a_newer_event_log_unchanged(tmp_path: Path) -> None:
     renumber_events(tmp_path / "events.msgpack")
     before = read_tree(tmp_path)

@@ -50,6 +50,16 @@ def find_card_number(card: Mapping[str, Any]) -> int:
     return 0 if str(card.get("version")).startswith(_UNNUMBERED_CARDS) else find_number(card)
 
 
+def find_state_number(stated: int, header: bytes) -> int:
+    """Return the format of a state file, given its number and its packed fields.
+
+    A checkpoint of version 0.6.0 states 13 too. It lacks fields, and their defaults would make its
+    twins miss every further round.
+    """
+    lacks_fields = b"cached_images" not in header and b"ParticipantCheckpoint" in header
+    return 12 if stated == 13 and lacks_fields else stated
+
+
 EVENT_LOG = StoredFormat("event log", [_convert_event_0])
 """Its steps convert the fields of one event, given its kind."""
 SUMMARY = StoredFormat("summary", [_convert_summary_0])
@@ -58,7 +68,11 @@ ORIGINS = StoredFormat("record of the code's origins", [lambda origins: {"origin
 PROFILES = StoredFormat("file of the data profiles", [lambda twins: {"twins": twins}])
 AUDIT = StoredFormat("privacy audit", [keep_content])
 PUBLIC_CHECK = StoredFormat("check of the public model", [keep_content])
-CHECKPOINT = StoredFormat("saved state", oldest=13)
+CHECKPOINT = StoredFormat(
+    "saved state",
+    oldest=13,
+    older_fix="continue with the release that wrote it, or delete the folder state to begin again",
+)
 MODEL_CARD = StoredFormat("model file", oldest=1)
 COMPARISON = StoredFormat("comparison", [keep_content])
 CHARTS = StoredFormat("file of the charts", [lambda charts: {"charts": charts}])

@@ -21,7 +21,7 @@ import numpy.typing as npt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
-from p2pftl.core.formats.runs import CHECKPOINT
+from p2pftl.core.formats.runs import CHECKPOINT, find_state_number
 
 STATE_MAGIC = b"P2TS"
 STATE_SCHEMA = CHECKPOINT.number
@@ -103,7 +103,7 @@ def check_state_file(data: memoryview) -> None:
         if magic == STATE_MAGIC and crc == _compute_checksum(
             prefix_without_crc, data[STATE_PREFIX.size :]
         ):
-            CHECKPOINT.check(schema)
+            CHECKPOINT.check(find_state_number(schema, bytes(data[STATE_PREFIX.size :][:size])))
             return
     raise CheckpointError(
         codes.DAMAGED_STATE, "a saved state is damaged", fix="run the scenario again"
