@@ -27,6 +27,7 @@ from p2pftl.data.path_names import normalise_path
 from p2pftl.data.tables import TABLE_SUFFIXES, read_table
 
 BOX_SUFFIXES = (".txt", ".xml")
+_IMPORT_AGAIN = f"{IMPORT_COMMAND} brings the table up to date"
 
 
 @dataclass(frozen=True, repr=False)
@@ -150,18 +151,21 @@ def check_table_is_current(table: str | Path, root: Path) -> None:
     """
     if not is_imported(table):
         return
-    record = read_import_record(table)
-    if record.old_table:
-        problem = "an earlier version has imported this table, and may have guessed its patients"
-    elif count := record.count_changed_sources(root):
+    if count := check_table_is_converted(table).count_changed_sources(root):
         problem = (
             f"{count:,} of the files that give the labels, patients or boxes have changed since"
             " the import"
         )
-    else:
-        return
-    fix = f"{IMPORT_COMMAND} brings the table up to date"
-    raise DataError(codes.STALE_TABLE, problem, where=str(table), fix=fix)
+        raise DataError(codes.STALE_TABLE, problem, where=str(table), fix=_IMPORT_AGAIN)
+
+
+def check_table_is_converted(table: str | Path) -> ImportRecord:
+    """Return the record of a table, or raise E337 if an import has yet to convert that table."""
+    record = read_import_record(table)
+    if record.old_table:
+        problem = "an earlier version has imported this table, and may have guessed its patients"
+        raise DataError(codes.STALE_TABLE, problem, where=str(table), fix=_IMPORT_AGAIN)
+    return record
 
 
 def hash_sources(root: Path, files: Iterable[Path]) -> dict[str, str]:

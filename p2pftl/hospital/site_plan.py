@@ -17,6 +17,7 @@ from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Shard, SiteSource
 from p2pftl.data.findings import DataWarning
+from p2pftl.data.import_record import check_table_is_converted
 from p2pftl.data.sources.by_patient import refuse_blocks
 from p2pftl.hospital.holdout import get_declared_classes, list_site_samples
 from p2pftl.hospital.ledger.exclusions import drop_excluded_samples
@@ -375,6 +376,11 @@ def _list_folder(
     if purpose == "seal" or not is_sealed(site, name):
         return list_site_samples(source, seed)
     if purpose == "run":
+        twin = site.config.twins[name]
+        for table in filter(None, (twin.manifest, twin.annotations)):
+            check_table_is_converted(
+                table
+            )  # a seal does not turn guessed patients into stated ones
         return list_sealed_input(source, seed, site, name)
     try:
         complete = list_site_samples(source, seed)

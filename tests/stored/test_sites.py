@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from contextlib import closing
 from pathlib import Path
@@ -69,6 +70,16 @@ def test_private_site_adds_a_new_federation_to_what_it_has_spent(
     budget = describe_budget(open_site(home / "site"))
     (spent,) = re.findall(r"spent up to ([\d.]+)", budget)
     assert 4 < float(spent) <= 6  # two Gaussian releases compose to less than their sum
+
+
+def test_sealed_table_whose_patients_may_be_guesses_is_refused_but_allows_a_withdrawal(
+    tmp_path: Path,
+) -> None:
+    home = unpack_site("0.7.0", tmp_path, "private")
+    record = {"path": ".", "options": {"source": "images"}, "imported": [], "ignored": []}
+    (home / "ct/manifest.csv.import.json").write_text(json.dumps(record))
+    assert "E337" in call(home, "site check lung.federation", 2)
+    assert "left out 1 image" in call(home, "site withdraw ID-8")
 
 
 @pytest.mark.parametrize("folder", ["site", "backup"])
