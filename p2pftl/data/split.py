@@ -77,10 +77,13 @@ class Dirichlet(PatientSplit):
             classes.
         min_patients: minimum number of patients per twin. Draws that give a twin fewer are
             rejected.
+        in_name_order: whether the twins take turns in the order of their names, as in runs of 0.7.0
+            and earlier. A twin's data then depend on its place in the graph.
     """
 
     alpha: Annotated[float, Gt(0), Le(1e6)] = 0.5
     min_patients: Annotated[int, Ge(1)] = 3
+    in_name_order: bool = False
     needs_classes: ClassVar[bool] = True
 
     def assign_patients(
@@ -128,7 +131,9 @@ class Dirichlet(PatientSplit):
             # If the draw varies a twin's count by less than one patient, the rounding decides, and
             # it would favour the same places in the order of the names in every class.
             is_rounded = len(keys) < len(names) * math.sqrt(self.alpha)
-            turns = _shuffle(names, seed, "dirichlet", label, "twins") if is_rounded else names
+            turns = names
+            if is_rounded and not self.in_name_order:
+                turns = _shuffle(names, seed, "dirichlet", label, "twins")
             for name, run in _cut_by_name(order, class_counts, turns).items():
                 assigned[name] += run
         return assigned
@@ -174,9 +179,12 @@ class Pathological(PatientSplit):
     Attributes:
         classes: number of classes per twin. The class of a patient is the most frequent label of
             their images.
+        in_name_order: whether the twins take turns in the order of their names, as in runs of 0.7.0
+            and earlier. A twin's data then depend on its place in the graph.
     """
 
     classes: Annotated[int, Ge(1)] = 2
+    in_name_order: bool = False
     needs_classes: ClassVar[bool] = True
 
     def assign_patients(
@@ -204,7 +212,9 @@ class Pathological(PatientSplit):
         self._check_class_count(len(present), len(twins))
         twins_by_class: dict[int, list[str]] = {label: [] for label in present}
         # Consecutive turns complement each other, so neighbours in a graph must not have them.
-        for name in _shuffle(sorted(twins), seed, "pathological"):
+        names = sorted(twins)
+        turns = names if self.in_name_order else _shuffle(names, seed, "pathological")
+        for name in turns:
             labels = list(present)
             if self.classes > 1:  # otherwise there are no combinations to vary
                 make_generator(seed, "split", "pathological", name).shuffle(labels)
@@ -260,10 +270,13 @@ class ByScanner(PatientSplit):
         twins: explicit assignment that replaces `by`. Maps each twin to a scanner name, a prefix of
             scanner names ("SIEMENS", "GE"), or a list of these. Twins with the same entry share the
             patients evenly.
+        in_name_order: whether the twins take turns in the order of their names, as in runs of 0.7.0
+            and earlier. A twin's data then depend on its place in the graph.
     """
 
     by: Literal["vendor", "scanner"] = "vendor"
     twins: dict[str, str | tuple[str, ...]] | None = None
+    in_name_order: bool = False
 
     def assign_patients(
         self, patients: Patients, twins: Sequence[str], classes: int, seed: int
@@ -282,7 +295,10 @@ class ByScanner(PatientSplit):
             members = {key: patients[key] for key in keys_by_group.get(group, ())}
             _check_patient_count(members, names, 1, f" from {group}")
             order = interleave_classes(members, seed, "scanner", group)
-            assigned |= _cut_evenly(order, _shuffle(names, seed, "scanner", group, "twins"))
+            turns = (
+                names if self.in_name_order else _shuffle(names, seed, "scanner", group, "twins")
+            )
+            assigned |= _cut_evenly(order, turns)
         return assigned
 
     def group_by_scanner(self, patients: Patients) -> dict[str, tuple[str, list[Sample]]]:
@@ -308,7 +324,7 @@ class ByScanner(PatientSplit):
             ranks = {name: (-counts[name], group_sizes[name]) for name in sorted(counts)}
             tied = [name for name, rank in ranks.items() if rank == min(ranks.values())]
             turns = turns or make_generator(0, "split", "ties").permutation(len(patients)).tolist()
-            group = tied[turns[position] % len(tied)]
+            group = tied[0 if self.in_name_order else turns[position] % len(tied)]
             grouped[key] = group, [s for s in samples if group_of[origin(s)] == group]
         return grouped
 
@@ -351,6 +367,8 @@ class ByScanner(PatientSplit):
                     fix=f"use {format_count(len(groups), 'twin')}, or name the scanner of each in"
                     " split.twins",
                 )
+            if self.in_name_order:
+                return {group: [name] for group, name in zip(groups, names, strict=True)}
             return _pair_by_name(groups, names)
         # An explicit assignment must name exactly the twins, and each entry needs patients.
         for name in sorted(set(self.twins) ^ set(names)):

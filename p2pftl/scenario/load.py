@@ -151,7 +151,7 @@ class ScenarioLayers:
         self.overrides = [setting for setting in settings if setting.path[0] != "variants"]
         self._skip_source_task = skip_source_task
         self._has_rival = has_rival
-        self._file = apply_overrides(document or read_document(path), edits)
+        self._file = apply_overrides(convert_scenario(document or read_document(path)), edits)
         self.variants = _read_variants(self._file)
 
     @property
@@ -409,7 +409,7 @@ def _check_scenario(
     document: Document, path: Path, suffix: str, skip_source_task: bool
 ) -> Scenario:
     """Build and validate a scenario from parsed YAML. `suffix` is added to its name."""
-    document = expand_data_paths(convert_scenario(document))
+    document = expand_data_paths(document)
     value = {"name": _derive_name(path), **document.value}
     if suffix:
         value = {key: part for key, part in value.items() if key not in ("variants", "seeds")}

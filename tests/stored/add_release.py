@@ -97,6 +97,9 @@ def write_runs(release: Release, folder: Path) -> None:
     private = "--set privacy.epsilon=8"
     release.call(folder, f"{run} finished-private {private}")
     release.call(folder, f"{run} stopped-private {private}", 130, STOP_THE_RUN="1")
+    skewed = "--set data.split=one_class --set topology.twins=4"
+    release.call(folder, f"{run} finished-skewed {skewed}")
+    release.call(folder, f"{run} stopped-skewed {skewed}", 130, STOP_THE_RUN="1")
     release.call(folder, "compare study.yaml --methods gossip,local --seeds 1 --jobs 1 --out both")
 
 

@@ -11,13 +11,15 @@ from typing import Any
 
 import msgpack
 import pytest
-import yaml
 
 import p2pftl
 from p2pftl.core import events
 from p2pftl.core.utils.originals import list_originals
+from p2pftl.experiments.runner.run_identity import DataIdentity, list_differences
 from p2pftl.reporting.results import event_log
 from p2pftl.reporting.results.finished_run import load_run
+from p2pftl.scenario.federation import build_federation
+from p2pftl.scenario.load import load_scenario
 from tests.support.cases import keep_fast
 from tests.support.data.imports import read_rows
 from tests.support.stored import RELEASES, call, read_tree, unpack_release
@@ -76,7 +78,7 @@ def test_model_gives_the_scores_of_its_release(release: str, tmp_path: Path) -> 
         )
 
 
-@pytest.mark.parametrize("suffix", keep_fast(["", "-private"], ""))
+@pytest.mark.parametrize("suffix", keep_fast(["", "-private", "-skewed"], "", "-skewed"))
 @pytest.mark.parametrize("release", RESUMABLE)
 @pytest.mark.usefixtures("later_release")
 def test_stopped_run_ends_as_its_release_would_have_ended_it(
@@ -128,15 +130,14 @@ def test_stopped_run_refuses_corrected_labels(release: str, tmp_path: Path) -> N
     assert read_tree(folder) == before
 
 
-def test_run_whose_classes_were_dealt_in_the_order_of_the_names_is_not_resumed(
+def test_stopped_run_keeps_its_split_also_when_it_is_resumed_with_its_scenario(
     tmp_path: Path,
 ) -> None:
     folder = unpack_release("0.7.0", tmp_path, "project")
-    file = folder / "stopped/scenario.yaml"
-    scenario = yaml.safe_load(file.read_text())
-    scenario["data"]["split"] = {"use": "pathological", "classes": 2}
-    file.write_text(yaml.safe_dump(scenario))
-    assert "an earlier release began the run" in call(folder, f"run --resume stopped {LOCAL}", 2)
+    options = "--set data.split=one_class --set topology.twins=4 --no-report"
+    call(folder, f"run study.yaml --resume --out stopped-skewed {LOCAL} {options}")
+    expected = list_losses(folder / "finished-skewed")
+    assert list_losses(folder / "stopped-skewed") == pytest.approx(expected, ROUNDING)
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -149,6 +150,14 @@ def test_comparison_is_repeated_without_losing_a_run(release: str, tmp_path: Pat
     assert runs == {name: read_tree(folder / f"both/{name}/seed-1") for name in runs}
     assert (f"p2pftl {release} has computed" in printed) == (release != p2pftl.__version__)
     assert [row["mean"] for row in read_rows(folder / "both/summary.csv")][:2] == scores[:2]
+
+
+def test_comparison_takes_no_run_of_0_7_0_whose_split_has_changed(tmp_path: Path) -> None:
+    folder = unpack_release("0.7.0", tmp_path, "project")
+    scenario = load_scenario(folder / "study.yaml", ["data.split=one_class", "topology.twins=4"])
+    data = DataIdentity.from_federation(build_federation(scenario))
+    (difference,) = list_differences(folder / "finished-skewed", scenario, data)
+    assert "divided" in difference.text
 
 
 def test_probabilities_of_version_0_2_become_logits(tmp_path: Path) -> None:

@@ -32,29 +32,41 @@ REMOVED_KEYS = {
     "group_pattern": RemovedKey(("images", "coco_boxes", "volumes"), (None,)),
     "site_by": RemovedKey(("volumes",), ("institute",)),
 }
+_ORDERED_SPLITS = ("dirichlet", "one_class", "pathological", "scanner", "site")
 
 
 def find_scenario_number(scenario: Mapping[str, Any]) -> int:
     """Return the format of a scenario, or of some of its sections.
 
-    Version 0.5.0 stated 1 too, so its format is told by its keys.
+    Releases up to 0.7.0 stated 1 too, so their format is told by its keys.
     """
     number = scenario.get("version")
     if type(number) is not int or number < 1:  # validation explains a wrong value
         return 0
-    return 0 if number == 1 and any(_find_removed_keys(scenario.get("data"), ())) else number
+    is_older = any(_find_removed_keys(scenario.get("data"), ())) or _lacks_order(scenario)
+    return 0 if number == 1 and is_older else number
 
 
 def _convert_scenario_0(scenario: dict[str, Any], refuse: RefuseKey) -> dict[str, Any]:
-    """Drop the removed keys. To ignore a value that is not harmless would change the results."""
-    if not any(_find_removed_keys(scenario.get("data"), ())):
+    """Keep the split of a run, and drop the removed keys unless that would change the results."""
+    if not (any(_find_removed_keys(scenario.get("data"), ())) or _lacks_order(scenario)):
         return scenario
     data = deepcopy(scenario["data"])
+    if _lacks_order(scenario):
+        data["split"]["in_name_order"] = True
     for section, key, path in [*_find_removed_keys(data, ("data",))]:
         if key in section and section.pop(key) not in REMOVED_KEYS[key].harmless:
             fix = "`p2pftl import SCENARIO.yaml` replaces it by a column in a table of the cases"
             refuse(path, "this key was removed", fix)
     return scenario | {"data": data}
+
+
+def _lacks_order(scenario: Mapping[str, Any]) -> bool:
+    """Return whether this is the scenario of a run whose split went by the twins' names."""
+    match scenario:
+        case {"version": 1, "twins_per_actor": _, "pooled": _, "data": {"split": dict(split)}}:
+            return split.get("use") in _ORDERED_SPLITS and "in_name_order" not in split
+    return False
 
 
 def _find_removed_keys(

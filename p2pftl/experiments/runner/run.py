@@ -11,6 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
@@ -42,7 +43,7 @@ from p2pftl.experiments.runner.run_folder import (
     TWINS_FOLDER,
     RunFolder,
 )
-from p2pftl.experiments.runner.run_identity import record_identity
+from p2pftl.experiments.runner.run_identity import read_settings, record_identity
 from p2pftl.experiments.runner.run_pass import (
     ExecutionOutcome,
     PlanExecution,
@@ -123,7 +124,7 @@ def run_scenario(
         check_address(address)
     if resume:
         assert out is not None
-        scenario = replace(scenario, name=read_name(out))  # a label, but the messages carry it
+        scenario = _adopt_from_run(scenario, out)
         check_resumable(out, scenario)
         if is_complete(out, scenario):
             hint = "; after an early stop, also set stop to null" if scenario.stop else ""
@@ -173,6 +174,15 @@ def run_scenario(
         if interrupts.stop_requested and not is_complete(folder.path, scenario):
             ended.lines.append(hint)
         return log_outcome(replace(ended, folder=folder.path, stop_signal=interrupts.stop_signal))
+
+
+def _adopt_from_run(scenario: Scenario, folder: Path) -> Scenario:
+    """Return the scenario with what a resumed run keeps, although no scenario need repeat it."""
+    split: Any = scenario.data.split
+    if read_settings(folder).get("data.split.in_name_order") and hasattr(split, "in_name_order"):
+        split = replace(split, in_name_order=True)
+    name = read_name(folder)  # a label, but the messages carry it
+    return replace(scenario, name=name, data=replace(scenario.data, split=split))
 
 
 def _add_hint(error: P2pftlError, hint: str) -> str:

@@ -23,10 +23,10 @@ from typing import Any, NamedTuple
 
 import yaml
 
+from p2pftl.core.events import RunPlanned
 from p2pftl.core.formats.runs import IDENTITY, IDENTITY_FILES
 from p2pftl.core.plugins.given_objects import OBJECT_PREFIX, get_object_name
 from p2pftl.core.utils.atomic_write import write_atomically
-from p2pftl.data.split import Pathological
 from p2pftl.experiments.runner.code_identity import (
     describe_code,
     find_identity_file,
@@ -41,11 +41,14 @@ from p2pftl.scenario.federation import Federation
 from p2pftl.scenario.loaders import count_items_by_loader
 from p2pftl.scenario.parsing.conversion import convert_scenario
 from p2pftl.scenario.parsing.yaml_text import Document
+from p2pftl.scenario.participant_factory import describe_twin
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_settings, dump_stated_settings
 
 _DIVISION = "division"
 _OTHER_DIVISION = "the cases are divided or described differently than when the run was started"
+# The order matters only where it changes the division, which is compared.
+_UNCOMPARED_KEYS = {"version", "data.split.in_name_order"}
 # These name outputs, other runs, or what has a check of its own.
 _UNHASHED_SECTIONS = ("security", "sinks", "source", "variants")
 
@@ -69,15 +72,16 @@ class DataIdentity:
 
     Attributes:
         checksum: see `Catalogue.checksum`
-        counts: the numbers of training, validation and test images of each twin
+        counts: the result of `describe_twin` for each twin. Its numbers of images stand for the
+            division of a run that has recorded none.
         inputs: the digest of the division, and of each further named file by its key
         needs_division: whether only a recorded division shows that a run is the same. Release 0.7.0
-            recorded none, dealt out classes in the order of the names, and pooled unmixed sites.
+            recorded none, and pooled the sites' loaders without mixing them.
     """
 
     checksum: str
     classes: tuple[str, ...]
-    counts: Mapping[str, tuple[int, ...]]
+    counts: Mapping[str, Mapping[str, Any]]
     inputs: Mapping[str, str]
     needs_division: bool = False
 
@@ -85,16 +89,22 @@ class DataIdentity:
     def from_federation(cls, federation: Federation) -> DataIdentity:
         """Identify the data of a federation, before `prepare_data`."""
         catalogue = federation.catalogue
+        scenario = federation.scenario
         counts = {
-            name: (len(shard.train), len(shard.validation), len(shard.test))
+            name: describe_twin(
+                shard,
+                federation.scanners[name],
+                len(catalogue.classes),
+                simulated=False,
+                permuted=name in scenario.data.permuted_labels,
+            )
             for name, shard in federation.shards.items()
         }
         inputs = {_DIVISION: _hash_division(federation), **dict(_hash_named_files(federation))}
-        scenario = federation.scenario
-        needs_division = isinstance(scenario.data.split, Pathological)
+        needs_division = False
         if scenario.pooled:
             loaders = count_items_by_loader(federation.shards.values())
-            needs_division |= loaders.keys() != {scenario.training.loader}
+            needs_division = loaders.keys() != {scenario.training.loader}
         return cls(catalogue.checksum, tuple(catalogue.classes), counts, inputs, needs_division)
 
 
@@ -181,7 +191,7 @@ def _compare_settings(folder: Path, scenario: Scenario) -> Iterator[Difference]:
     now = dict(flatten_settings(dump_settings(scenario)))
     # A key that the run's release did not know stood at its default.
     stated = dict(flatten_settings(dump_stated_settings(scenario)))
-    for key in sorted((before.keys() | stated.keys()) - {"version"}):
+    for key in sorted((before.keys() | stated.keys()) - _UNCOMPARED_KEYS):
         old = before.get(key)
         is_section = key not in now and any(name.startswith(f"{key}.") for name in now)
         new = "set" if is_section else now.get(key)
@@ -222,18 +232,14 @@ def _compare_data(folder: Path, scenario: Scenario, data: DataIdentity) -> Itera
     fix = "restore the same files"
     inputs = read_identity(folder)["inputs"]
     changed = [key for key in data.inputs if inputs.get(key, data.inputs[key]) != data.inputs[key]]
-    counts = {
-        name: (twin["train"], twin["validation"], twin["test"])
-        for name, twin in plan.facts["twins"].items()
-    }
     if plan.data_checksum not in ("", data.checksum) or plan.classes != data.classes:
         text = "the data have changed since the run was started, in images, labels or patients"
         yield Difference(text, fix)
     elif _DIVISION not in inputs and data.needs_division:
-        text = "an earlier release began the run, and divided or batched these cases differently"
+        text = "an earlier release began the run, and batched these cases differently"
         yield Difference(text, "finish it with that release")
-    elif _DIVISION in changed or counts != data.counts:
-        yield Difference(_OTHER_DIVISION, "use the same files and the same release of p2pftl")
+    elif _DIVISION in changed or not (_DIVISION in inputs or _has_counts(plan, data)):
+        yield Difference(_OTHER_DIVISION, fix)
     for key in changed:
         if key != _DIVISION:
             yield Difference(f"the content of {key} has changed since the run was started", fix)
@@ -241,6 +247,20 @@ def _compare_data(folder: Path, scenario: Scenario, data: DataIdentity) -> Itera
         result = read_summary(Path(scenario.source.folder or folder / SOURCE_FOLDER))
         if result.get("digest") != source["digest"]:
             yield Difference("the run was started from another run of the source task", fix)
+
+
+def _has_counts(plan: RunPlanned, data: DataIdentity) -> bool:
+    twins = plan.facts["twins"]
+    if twins.keys() != data.counts.keys():
+        return False
+    for name, now in data.counts.items():
+        labels = dict(zip(data.classes, now["labels"], strict=True))
+        sizes_differ = any(
+            twins[name][part] != now[part] for part in ("train", "validation", "test")
+        )
+        if sizes_differ or twins[name]["labels"] not in ({}, labels):  # masks have no classes
+            return False
+    return True
 
 
 def _hash_division(federation: Federation) -> str:
