@@ -221,9 +221,11 @@ def test_graph_of_a_variant_gets_the_names_of_the_datasets() -> None:
     assert all(set(one["topology"]["names"]) == set(sites) for one in saved)
 
 
-def test_default_optimizer_of_python_gives_way_to_the_preset_of_a_method() -> None:
-    saved = read_planned({"data": make_sites(), "methods": ["fedavg", "scaffold"]})
-    assert [one["training"]["optimizer"] for one in saved] == ["adam", "sgd"]
+def test_each_variant_gets_the_default_rate_of_its_optimizer() -> None:
+    variants = {"adam": {"training": {"optimizer": "adam"}}, "scaffold": {"method": "scaffold"}}
+    saved = read_planned({"data": make_sites(), "variants": variants})
+    rates = {(one["training"]["optimizer"], one["training"]["lr"]) for one in saved}
+    assert rates == {("adam", 0.001), ("sgd", 0.05)}
 
 
 @pytest.mark.slow
