@@ -188,8 +188,15 @@ def test_filter_of_a_robust_rule_identifies_attackers_and_training_succeeds(
 
 
 @pytest.mark.slow
-def test_attack_on_the_plain_mean_destroys_accuracy_and_degrades_run(tmp_path: Path) -> None:
+def test_default_filter_protects_the_plain_mean_from_flipped_signs(tmp_path: Path) -> None:
     summary = run_attack(tmp_path / "run").summary
+    assert {entry["sender"] for entry in summary["refusals"]} == set(ATTACKERS)
+    assert summary["mean"]["accuracy"] > 0.4
+
+
+@pytest.mark.slow
+def test_attack_on_the_unfiltered_mean_destroys_accuracy_and_degrades_run(tmp_path: Path) -> None:
+    summary = run_attack(tmp_path / "run", update_filter=False).summary
     assert summary["mean"]["accuracy"] < 0.35
     assert summary["status"] == "degraded"
     assert "of ct-01, ct-02, ct-03" in summary["reasons"][0]
