@@ -29,13 +29,13 @@ from p2pftl.core.events import EVENT_TYPES, PredictionsRecorded, RunPlanned
 from p2pftl.core.formats import imports, runs, scenarios, sites
 from p2pftl.core.formats.stored_format import FormatError, StoredFormat
 from p2pftl.core.utils.state_codec import STATE_PREFIX, pack_state
-from p2pftl.experiments.runner.public_model import ChanceTestResult
 from p2pftl.hospital.ledger.ledger_file import record_decisions
 from p2pftl.hospital.membership.site import SiteConfig, SiteLimits, SiteTwin, open_site
 from p2pftl.hospital.monitor.ingest_store import IngestStore
 from p2pftl.hospital.node.journal import EventJournal
 from p2pftl.hospital.pacs.settings import PacsSettings
 from p2pftl.learning.networks.model_file import CARD_KEY, read_card
+from p2pftl.reporting.results.chance import ChanceTestResult
 from p2pftl.scanner.state.device_state import DeviceEvent
 from p2pftl.scanner.state.log import DeviceLogEntry
 from p2pftl.scanner.state.schema import STATE_SCHEMA

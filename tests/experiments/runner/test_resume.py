@@ -365,7 +365,9 @@ def test_checkpoint_with_other_schema_version_is_rejected_and_preserved(
         refused = run_locally("--resume", copy, "--set", "rounds=4", out=copy)
     assert refused.code == 2
     assert "E505" in refused.err
-    assert "continuing after round" in run_locally("--resume", copy, out=copy).out
+    assert "is done" in run_locally("--resume", copy, out=copy).out
+    extended = run_locally("--resume", copy, "--set", "rounds=4", out=copy)
+    assert "continuing after round" in extended.out
 
 
 # ---------------------------------------------------------------------- no room, no time
