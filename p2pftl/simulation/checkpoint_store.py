@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -11,7 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, describe_os_error
+from p2pftl.core.errors import DISK_FULL_ERRNOS, CheckpointError, describe_os_error
 from p2pftl.core.events import EVENT_TYPES, PrivacySpent, restore_event
 from p2pftl.core.formats.runs import EVENT_LOG
 from p2pftl.core.utils.atomic_write import make_private_folder, sync_folder, write_atomically
@@ -25,7 +24,6 @@ PRIVATE = 0o600  # permissions: parameters can reveal training data
 GENERATION_PREFIX = "checkpoint-"
 CONTENTS_FILE = "contents.state"
 RELEASES_SUFFIX = ".releases"
-DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 @dataclass(frozen=True)
@@ -335,7 +333,7 @@ def translate_disk_errors(what: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        reason = "the disk is full" if error.errno in DISK_FULL else describe_os_error(error)
+        reason = "the disk is full" if error.errno in DISK_FULL_ERRNOS else describe_os_error(error)
         raise CheckpointError(
             codes.DISK_FULL,
             f"{what} cannot be written ({reason})",
