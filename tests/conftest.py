@@ -204,10 +204,11 @@ def short() -> Iterator[Path]:
 @pytest.fixture(scope="session")
 def real_data() -> Path:
     """The folder of real files (`P2PFTL_DATA`), which is no part of the repository."""
-    folder = Path(os.environ.get("P2PFTL_DATA") or Path(__file__).parents[2] / "shared" / "data")
-    if not folder.is_dir():
-        pytest.skip(f"no real data at {folder}; set P2PFTL_DATA")
-    return folder
+    from tests.support.real_data import REAL_DATA  # only after `register_assert_rewrite`
+
+    if not REAL_DATA.is_dir():
+        pytest.skip("no real data; set P2PFTL_DATA")
+    return REAL_DATA
 
 
 @pytest.fixture

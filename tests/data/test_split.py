@@ -1,10 +1,8 @@
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -29,8 +27,8 @@ from p2pftl.data.split import (
 )
 from tests.support.cases import keep_fast
 from tests.support.data.wording import has_parts
+from tests.support.real_data import REAL_DATA
 
-DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[3] / "shared" / "data"))
 TWINS = ["ct-01", "ct-02", "ct-03", "ct-04"]
 VENDORS = ("GE", "PHILIPS", "SIEMENS", "TOSHIBA")
 SPLITS: list[PatientSplit] = [
@@ -45,7 +43,8 @@ SPLITS: list[PatientSplit] = [
 
 def needs(name: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(
-        not (DATA / name).is_dir(), reason=f"the real images ($P2PFTL_DATA/{name}) are not here"
+        not (REAL_DATA / name).is_dir(),
+        reason=f"$P2PFTL_DATA/{name} is not here",
     )
 
 
@@ -519,7 +518,7 @@ def mixed_up(made: Mapping[str, Shard]) -> set[str]:
 
 @needs("dicom_ct")
 def test_scanner_split_requires_block_option_when_vendor_has_one_patient() -> None:
-    folder = str(DATA / "dicom_ct")
+    folder = str(REAL_DATA / "dicom_ct")
     error = catch_split_error(
         "E304",
         Dicom(folder, label="kernel_group").list_samples({}, 0),
@@ -545,7 +544,7 @@ def test_scanner_split_requires_block_option_when_vendor_has_one_patient() -> No
 @needs("sars_cov2_ct")
 @pytest.mark.slow
 def test_dirichlet_split_of_real_covid_data_has_no_patient_overlap() -> None:
-    whole = Images(str(DATA / "sars_cov2_ct"), block=10).list_samples({}, 0)
+    whole = Images(str(REAL_DATA / "sars_cov2_ct"), block=10).list_samples({}, 0)
     for seed in range(5):
         made = split_into_shards(
             whole, [f"ct-{i:02d}" for i in range(1, 7)], Dirichlet(0.5), 0.2, 0.2, seed

@@ -43,10 +43,9 @@ from tests.support.data.ct_file import (  # fmt: skip
 from tests.support.data.dicom_errors import catch_dicom_error
 from tests.support.data.voc import VOC
 from tests.support.data.wording import list_counts
+from tests.support.real_data import REAL_DATA
 
-REAL = (
-    Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data")) / "dicom_ct"
-)
+REAL = REAL_DATA / "dicom_ct"
 needs_real = pytest.mark.skipif(
     not REAL.is_dir(), reason="the real CT slices ($P2PFTL_DATA/dicom_ct) are not here"
 )

@@ -23,8 +23,7 @@ from p2pftl.importing.options import ImportOptions
 from tests.support.data.image_folders import catch_image_error, folder, levels, table
 from tests.support.data.imports import import_source
 from tests.support.data.wording import has_parts, list_counts
-
-DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))
+from tests.support.real_data import REAL_DATA
 
 
 def read_grey_image(path, *settings):
@@ -33,7 +32,8 @@ def read_grey_image(path, *settings):
 
 def needs(name: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(
-        not (DATA / name).is_dir(), reason=f"the real images ($P2PFTL_DATA/{name}) are not here"
+        not (REAL_DATA / name).is_dir(),
+        reason=f"$P2PFTL_DATA/{name} is not here",
     )
 
 
@@ -401,7 +401,7 @@ def test_broken_class_folder_symlink_raises_even_in_skip_mode(tmp_path: Path) ->
 @needs("sars_cov2_ct")
 @pytest.mark.slow
 def test_image_source_lists_and_reads_real_covid_dataset() -> None:
-    source = Images(str(DATA / "sars_cov2_ct"), block=10)
+    source = Images(str(REAL_DATA / "sars_cov2_ct"), block=10)
     catalogue = list_whole_study(source, {}, 0)
     assert catalogue.classes == ("COVID", "NonCOVID")
     assert Counter(s.label for s in catalogue.samples) == {0: 313, 1: 308}
@@ -413,14 +413,14 @@ def test_image_source_lists_and_reads_real_covid_dataset() -> None:
     cohort = source.read(catalogue.samples[::40])
     assert cohort.pixels.shape == (16, 128, 128)
     assert 0.3 < cohort.images().mean() < 0.9
-    named = Images(manifest=str(DATA / "sars_cov2_ct" / "manifest.csv")).list_samples({}, 0)
+    named = Images(manifest=str(REAL_DATA / "sars_cov2_ct" / "manifest.csv")).list_samples({}, 0)
     assert named.classes == ("0", "1")
 
 
 @needs("iqothnccd_ct")
 @pytest.mark.slow
 def test_image_source_reads_real_lung_cancer_dataset() -> None:
-    source = Images(str(DATA / "iqothnccd_ct"), size=64, block=5)
+    source = Images(str(REAL_DATA / "iqothnccd_ct"), size=64, block=5)
     catalogue = list_whole_study(source, {}, 0)
     assert catalogue.classes == ("benign", "malignant", "normal")
     assert len(catalogue.samples) == 120

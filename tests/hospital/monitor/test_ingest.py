@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import os
 import shutil
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from p2pftl.hospital.monitor.ingest import DicomIngest
 from p2pftl.scanner.state.log import append_log_entries, load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX, STORE_FILE
 from tests.support.data.ct_file import SECRET, text
+from tests.support.real_data import REAL_DATA
 from tests.support.scanner.ct_headers import (  # fmt: skip
     CTDI,
     CURRENT,
@@ -35,9 +35,7 @@ from tests.support.scanner.ct_headers import (  # fmt: skip
     take,
 )
 
-REAL = (
-    Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data")) / "dicom_ct"
-)
+REAL = REAL_DATA / "dicom_ct"
 
 
 # ---------------------------------------------------------------------- real files

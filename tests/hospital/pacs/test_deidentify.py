@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import shutil
 import warnings
 from pathlib import Path
@@ -37,8 +36,8 @@ from tests.support.hospital.pacs_studies import (
     make_series,
     open_bench,
 )
+from tests.support.real_data import REAL_DATA
 
-REAL = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))
 ANY_SCANNER = {TWIN: ScannerRule(caller=CALLER)}
 NAME, NUMBER = "CANARY", "19370419"
 CANARIES = {
@@ -187,7 +186,7 @@ def test_deidentified_slices_and_volumes_load_identically_to_originals(tmp_path:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not REAL.is_dir(), reason="the real CT images are not here")
+@pytest.mark.skipif(not REAL_DATA.is_dir(), reason="the real CT images are not here")
 def test_deidentification_preserves_pixels_and_geometry_of_real_ct(tmp_path: Path) -> None:
     def read(folder: Path) -> list[str]:
         found = []
@@ -197,19 +196,24 @@ def test_deidentification_preserves_pixels_and_geometry_of_real_ct(tmp_path: Pat
                 found.append(repr((pixels, own.scanner, own.corner, own.spacing, own.thickness)))
         return sorted(found)
 
-    originals = read(REAL / "dicom_ct")
+    originals = read(REAL_DATA / "dicom_ct")
     assert len(originals) > 50
-    assert read(copy_folder(REAL / "dicom_ct", tmp_path, Dicom("", assume_hu=True))) == originals
+    assert (
+        read(copy_folder(REAL_DATA / "dicom_ct", tmp_path, Dicom("", assume_hu=True))) == originals
+    )
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not REAL.is_dir(), reason="the real CT images are not here")
+@pytest.mark.skipif(not REAL_DATA.is_dir(), reason="the real CT images are not here")
 @pytest.mark.parametrize(("name", "mask"), [("dicom_seg", "liver_seg"), ("rtstruct", "rt")])
 def test_deidentified_real_masks_load_identically_to_originals(
     tmp_path: Path, name: str, mask: str
 ) -> None:
     (folder := tmp_path / "in" / "patient").mkdir(parents=True)
-    for path in (*(REAL / "volumes" / name).glob("ct_*"), REAL / "volumes" / name / f"{mask}.dcm"):
+    for path in (
+        *(REAL_DATA / "volumes" / name).glob("ct_*"),
+        REAL_DATA / "volumes" / name / f"{mask}.dcm",
+    ):
         shutil.copy(path, folder)
     source = list_patient_folders(folder.parent, structures={"any": ".+"})
     copies = copy_folder(folder, tmp_path / "site", source)

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import numpy as np
@@ -12,10 +11,10 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.torch_setup import prepare_torch
+from tests.support.real_data import REAL_DATA
 
 prepare_torch()
-DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))
-IMAGENET = DATA / "weights" / "squeezenet1_1-imagenet1k.safetensors"
+IMAGENET = REAL_DATA / "weights" / "squeezenet1_1-imagenet1k.safetensors"
 
 
 def saved(

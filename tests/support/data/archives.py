@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
 from p2pftl.core.errors import DataError
+from tests.support.real_data import REAL_DATA
 
-REAL = (
-    Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))
-    / "pneumoniamnist"
-    / "pneumoniamnist.npz"
-)
+REAL = REAL_DATA / "pneumoniamnist" / "pneumoniamnist.npz"
 
 
 def catch_archive_error(what: Callable[[], object], code: str) -> DataError:

@@ -41,10 +41,10 @@ from tests.support.hospital.answering import (
 )
 from tests.support.hospital.pacs_results import answer_all, make_answerer, read_values, walk
 from tests.support.hub import save_timm_model
+from tests.support.real_data import REAL_DATA
 
 Models = Callable[[str], Trained]
 KINDS = ("classifier", "regression", "multilabel", "volume", "segmentation")
-REAL_CT = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[5] / "shared" / "data"))
 BAD_HEADER = {
     **dict.fromkeys(("AccessionNumber", "ReferringPhysicianName", "SliceThickness"), None),
     "PatientBirthDate": "1960.02.01",
@@ -476,7 +476,7 @@ def test_prediction_succeeds_on_retry_after_disk_full_error(
 def list_real_series() -> list[Sequence[Path]]:
     series: dict[str, list[Path]] = {}
     for folder in ("dicom_ct", "volumes/totalseg_example", "volumes/dicom_seg"):
-        for file in sorted((REAL_CT / folder).rglob("*.dcm")):
+        for file in sorted((REAL_DATA / folder).rglob("*.dcm")):
             with silence_pydicom():
                 data = dcmread(file, stop_before_pixels=True)
                 if data.Modality == "CT":
@@ -490,7 +490,7 @@ def list_real_series() -> list[Sequence[Path]]:
 def test_dicom_predictions_pass_dciodvfy_validation(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str, origin: str
 ) -> None:
-    if not shutil.which("dciodvfy") or (origin == "real" and not REAL_CT.is_dir()):
+    if not shutil.which("dciodvfy") or (origin == "real" and not REAL_DATA.is_dir()):
         pytest.skip("needs dciodvfy, and for real CT the shared data")
     model = trained(kind)
     logged_store.serve(
