@@ -28,8 +28,5 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version-file: .python-version
-      - run: make simulate SEEDS=5000
-      - run: make simulate SEEDS=500 FIRST=700000  # one-way graphs
-      - run: make simulate SEEDS=500 FIRST=800000  # a custom exchange
-      - run: make simulate SEEDS=500 FIRST=900000  # hybrid runs that lose messages
+      - run: make simulate SEEDS=8000  # of every family
       - run: .venv/bin/python -m tests.fuzzing

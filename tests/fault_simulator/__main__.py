@@ -7,19 +7,29 @@ import multiprocessing
 import os
 import sys
 import time
+from collections.abc import Sequence
 
-from tests.fault_simulator.scenario import draw_scenario
+from tests.fault_simulator.scenario import FAMILY_SHARES, draw_scenario
 from tests.fault_simulator.simulate import check_seed
 
 PROGRESS_INTERVAL = 30.0  # seconds
 
 
-def check_seeds(first: int, count: int) -> int:
-    """Check `count` seeds on all cores, print each failure at once, and return their number."""
+def list_sweep(count: int) -> list[int]:
+    """Return about `count` seeds: the first ones of each family, and at least one."""
+    return [
+        first + offset
+        for first, share in FAMILY_SHARES.items()
+        for offset in range(max(1, round(share * count)))
+    ]
+
+
+def check_seeds(seeds: Sequence[int]) -> int:
+    """Check the seeds on all cores, print each failure at once, and return their number."""
+    count = len(seeds)
     started_at = reported_at = time.monotonic()
     failed = 0
     with multiprocessing.Pool(len(os.sched_getaffinity(0))) as pool:
-        seeds = range(first, first + count)
         for done, failure in enumerate(pool.imap_unordered(check_seed, seeds, chunksize=4), 1):
             if failure is not None:
                 failed += 1
@@ -51,12 +61,14 @@ def main() -> int:
         description="Run random small scenarios with faults, and check what must hold in any run.",
     )
     parser.add_argument("--seeds", type=int, default=1000, help="number of seeds")
-    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--first", type=int, help="consecutive seeds, in place of every family")
     parser.add_argument("--seed", type=int, help="run only this seed, and show its scenario")
     options = parser.parse_args()
     if options.seed is not None:
         return min(1, explain_seed(options.seed))
-    return min(1, check_seeds(options.first, options.seeds))
+    if options.first is None:
+        return min(1, check_seeds(list_sweep(options.seeds)))
+    return min(1, check_seeds(range(options.first, options.first + options.seeds)))
 
 
 if __name__ == "__main__":

@@ -65,6 +65,15 @@ CUSTOM_EXCHANGE_SEEDS = range(800_000, 900_000)
 """The seeds with an exchange that knows nothing of absence."""
 LOSSY_HYBRID_SEEDS = range(900_000, 1_000_000)
 """The seeds with gossip and a cloud, on links that lose messages for good."""
+FAMILY_SHARES = {
+    0: 0.65,
+    ONE_WAY_SEEDS.start: 0.08,
+    CUSTOM_EXCHANGE_SEEDS.start: 0.08,
+    LOSSY_HYBRID_SEEDS.start: 0.08,
+    FIRST_SECURE_SEED: 0.08,
+    FIRST_WAITING_SEED: 0.03,
+}
+"""The first seed of each family of scenarios, and the family's share of a sweep."""
 
 
 @dataclass(frozen=True)
