@@ -45,7 +45,7 @@ def run_without(packages: set[str], *arguments: object) -> subprocess.CompletedP
 
 @pytest.mark.parametrize(
     ("package", "pinned"),
-    [("torch", "2.9.1"), ("numpy", "2.3.2"), ("typer", "0.20.1"), ("ray", "2.55.1")],
+    [("torch", "2.9.1"), ("numpy", "2.3.2"), ("typer", "0.20.1")],
 )
 def test_bounds_admit_older_torch_and_the_versions_that_flower_needs(
     package: str, pinned: str

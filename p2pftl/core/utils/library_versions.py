@@ -1,4 +1,4 @@
-"""Bridge the differences between the supported versions of torch, typer and Ray.
+"""Bridge the differences between the supported versions of torch and typer.
 
 No other module asks for a library's version, or whether a library has a name. Remove a branch when
 the lower bound in pyproject.toml passes it. `make test-oldest` runs the branches for old versions.
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from importlib import import_module
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -32,21 +31,3 @@ def find_typer_error() -> Any:
     """
     ancestors = import_module("typer").BadParameter.__mro__
     return ancestors[ancestors.index(Exception) - 1]
-
-
-def does_ray_enable_tokens() -> bool:
-    """Return whether `ray.init` switches to token authentication if RAY_AUTH_MODE is not set.
-
-    Only Ray 2.60 does. Other versions keep the mode that they had when they were imported.
-    """
-    return _read_ray_version() == (2, 60)
-
-
-def get_default_ray_auth_mode() -> str:
-    """Return the mode that Ray has after its import if RAY_AUTH_MODE is not set."""
-    return "token" if _read_ray_version() >= (2, 61) else "disabled"
-
-
-def _read_ray_version() -> tuple[int, int]:
-    major, minor = version("ray").split(".")[:2]
-    return int(major), int(minor)

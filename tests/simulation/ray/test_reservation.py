@@ -27,12 +27,7 @@ from tests.support.own_cluster import prepare_own_cluster
 from tests.support.toys import toy
 from tests.support.waiting import wait_for
 
-pytestmark = [
-    pytest.mark.ray,
-    pytest.mark.slow,
-    # The test cluster of Ray 2.55 does not close the outputs of its processes.
-    pytest.mark.filterwarnings("ignore:unclosed file .*/dev/null:ResourceWarning"),
-]
+pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 MEBIBYTES = 8000
 TOTAL = {"CPU": 4.0, "GPU": 2.0}

@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from p2pftl.core.errors import UsageError
-from p2pftl.core.utils import library_versions
 from p2pftl.simulation.ray import environment
 from tests.support.own_cluster import start_own_cluster
 from tests.support.runs import ROOT
@@ -111,11 +110,10 @@ def test_private_cluster_and_users_cluster_with_a_token_work_in_either_order(
 
 @pytest.mark.ray
 @pytest.mark.slow
-def test_open_cluster_works_first_and_is_refused_once_ray_has_switched_to_a_token(
+def test_private_cluster_is_refused_after_an_open_one_which_still_works(
     run_script: RunScript, short: Path
 ) -> None:
-    can_switch = library_versions.does_ray_enable_tokens()
-    expected = ["ran", "ran", "E606"] if can_switch else ["ran", "E606", "ran"]
+    expected = ["ran", "E606", "ran"]
     with start_own_cluster(short, "") as address:
         assert run_script(f"run({address!r}); run(); run({address!r})") == expected
 
@@ -135,33 +133,28 @@ def test_users_own_ray_works_before_and_after_a_run_and_is_not_ended_by_one(
 def test_users_own_ray_starts_after_a_run_without_a_token_of_the_user(
     run_script: RunScript,
 ) -> None:
-    settings = {} if library_versions.does_ray_enable_tokens() else {"RAY_AUTH_MODE": "token"}
+    settings = {"RAY_AUTH_MODE": "token"}
     assert run_script("run(); start_own_ray()", **settings) == ["ran"]
 
 
-def test_ray_that_would_start_an_open_cluster_is_told_to_demand_a_token(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(library_versions, "version", lambda name: "2.55.1")
+def test_private_cluster_demands_a_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(environment, "_is_in_token_mode", True)
     with environment.use_private_token(tmp_path):
         assert os.environ["RAY_AUTH_MODE"] == "token"
 
 
-def test_private_cluster_is_refused_after_users_own_import_of_an_older_ray(
+def test_private_cluster_is_refused_after_users_own_import_of_ray_without_tokens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(library_versions, "version", lambda name: "2.55.1")
     monkeypatch.setattr(environment, "_is_in_token_mode", None)
-    monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
+    monkeypatch.setenv("RAY_AUTH_MODE", "disabled")
     with pytest.raises(UsageError, match="E606"), environment.use_private_token(tmp_path):
         pass
 
 
-def test_users_own_import_of_a_ray_that_defaults_to_tokens_gets_a_cluster_and_its_login(
+def test_users_own_import_of_ray_gets_a_cluster_and_its_login(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(library_versions, "version", lambda name: "2.61.0")
     monkeypatch.setattr(environment, "_is_in_token_mode", None)
     monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
     with environment.use_private_token(tmp_path):
