@@ -64,6 +64,8 @@ test-all: $(VENV)/extras-ready
 
 # Each direct dependency at its lower bound, or at its newest version, in an environment of its own.
 test-oldest: RESOLUTION := lowest-direct
+# MONAI 1.6 needs TorchScript, which PyTorch 2.16 has removed, so only this environment tests it.
+test-oldest: ALSO := 'monai>=1.5.1'
 test-newest: RESOLUTION := highest
 test-oldest test-newest: OTHER = $(VENV)-$(@:test-%=%)
 # Ray starts too slowly without bytecode.
@@ -74,8 +76,8 @@ test-oldest test-newest:
 	$(PYTHON) -m venv $(OTHER)
 	$(OTHER)/bin/python -m pip install --quiet --constraint constraints.txt uv
 	$(OTHER)/bin/uv pip install --quiet --python $(OTHER) --resolution $(RESOLUTION) \
-		$(if $(filter-out auto default,$(TORCH)),--torch-backend $(TORCH)) --editable '.[dev,experiments]'
-	printf '%s\n' '.[hospital,models]' 'flwr[simulation]>=1.42' | $(OTHER)/bin/uv pip compile --quiet --python $(OTHER) - >/dev/null
+		$(if $(filter-out auto default,$(TORCH)),--torch-backend $(TORCH)) --editable '.[dev,experiments]' $(ALSO)
+	printf '%s\n' '.[hospital,models]' 'flwr>=1.42' | $(OTHER)/bin/uv pip compile --quiet --python $(OTHER) - >/dev/null
 	$(OTHER)/bin/p2pftl run quickstart --out $(OTHER)/run
 	$(OTHER)/bin/p2pftl export $(OTHER)/run --twin ct-01 --format torch --out $(OTHER)/export
 	$(OTHER)/bin/python -m pytest -m 'not live and not gpu' -W ignore::DeprecationWarning $(or $(TESTS),@tests/sample.txt)

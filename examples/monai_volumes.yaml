@@ -1,4 +1,4 @@
-# A network and transforms of MONAI segment volumes: pip install monai
+# A network and transforms of MONAI segment volumes: pip install monai "torch<2.16"
 name: monai-volumes
 seed: 1
 rounds: 6

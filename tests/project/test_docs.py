@@ -355,6 +355,8 @@ def test_example_plugin_is_included_in_docs(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_example_scenario_runs_successfully(name: str, docs_folder: Path) -> None:
+    if name.startswith("monai"):
+        pytest.importorskip("monai")
     carry_out(f"p2pftl run examples/{name}.yaml")
 
 

@@ -190,6 +190,7 @@ def test_shortened_experiment_produces_all_result_tables(
             require_hub_model(model)
         file.write_text(_shorten(file.read_text()))
     if name == "segmentation":  # `new` writes its scenarios
+        pytest.importorskip("monai")
         require_hub_model("timm/resnet18.a1_in1k")
     results = dict(study.measure(scenarios, tmp_path, 1)) | {
         key: run_experiment(

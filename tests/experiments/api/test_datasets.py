@@ -166,9 +166,8 @@ def test_items_of_any_shape_and_form_are_trained_on_with_their_exact_values(
 
 
 def make_monai_draw() -> Any:
-    from monai.transforms import Compose, RandShiftIntensity
-
-    transform = Compose([RandShiftIntensity(1.0, prob=1.0)])
+    transforms = pytest.importorskip("monai.transforms")
+    transform = transforms.Compose([transforms.RandShiftIntensity(1.0, prob=1.0)])
     return lambda: transform(torch.zeros(1, 1, 1))
 
 

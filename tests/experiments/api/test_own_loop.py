@@ -429,6 +429,8 @@ def test_table_example_runs_from_its_scenario_file_and_writes_a_report() -> None
     [("classifier", 0.95), slow("monai_segmentation", 0.6), slow("lightning_module", 0.2)],
 )
 def test_example_project_learns(name: str, bound: float) -> None:
+    if name.startswith("monai"):
+        pytest.importorskip("monai")
     headline = runpy.run_path(str(EXAMPLES / f"{name}.py"), run_name="__main__")["run"].headline
     assert headline.metric.is_better(headline.value, bound)
 
