@@ -6,8 +6,6 @@ PyTorch's default build brings 4 GB of CUDA libraries. Its CPU build comes from 
 which uv knows. This script runs before anything is installed, so it uses only the standard library.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

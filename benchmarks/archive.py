@@ -10,8 +10,6 @@ memory: the peak of what no file backs, in a first run on --larger and on FOLDER
 python -m benchmarks.archive FOLDER [--larger FOLDER] [--repeat 3] [--executor ray] [--out FILE]
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

@@ -7,8 +7,6 @@ synchronous pace.
 python -m benchmarks.barrier [--twins 8] [--rounds 10] [--repeat 3] [--model M1] [--out FILE.json]
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Callable

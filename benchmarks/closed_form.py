@@ -8,8 +8,6 @@ The script embeds the images, adds the sites' sums, solves once and scores.
 rerun: the same with pretrained weights, whose features p2pftl also keeps in its cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

@@ -8,8 +8,6 @@ sampled only afterwards, because sampling takes time. Use idle cores.
 python -m benchmarks.cold_start REVISION_OR_FOLDER [--cases CASE ...] [--repeat 3] [--out FILE.json]
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

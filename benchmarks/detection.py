@@ -6,8 +6,6 @@ network but for a stem with one channel, and gets its crops for nothing.
 python -m benchmarks.detection [--steps 15] [--rounds 7] [--out FILE.json]
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

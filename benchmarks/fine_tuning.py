@@ -6,8 +6,6 @@ $P2PFTL_DATA. With `--base`, another revision runs at the same time.
 python -m benchmarks.fine_tuning [--base REVISION_OR_FOLDER]
 """
 
-from __future__ import annotations
-
 import argparse
 
 from benchmarks.many_records import PNEUMONIA, print_comparison

@@ -8,8 +8,6 @@ python -m benchmarks.floor --archive noise.npz [--model M1] [--twins 8] [--round
 fp32]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

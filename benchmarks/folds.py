@@ -5,8 +5,6 @@ python -m benchmarks.folds [SCENARIO] [--repeat 3]
 The run has its local baseline and its report, and uses the local executor, as the folds do.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -6,8 +6,6 @@ another revision or checkout. Model tensors, event digests, summaries and report
 python -m benchmarks.guard BASE [--only PATTERN] [--no-variants] [--compare models digest ...]
 """
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import hashlib

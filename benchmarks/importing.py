@@ -6,8 +6,6 @@ slows both alike.
 python -m benchmarks.importing FOLDER REVISION
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

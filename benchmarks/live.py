@@ -8,8 +8,6 @@ memory    peak memory of the gateways with a model of 400 MB; needs about 16 GB
 python -m benchmarks.live round|large|nodes|memory [--repeats 3] [--out FILE.json]
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

@@ -7,8 +7,6 @@ read from $P2PFTL_DATA. With `--base`, another revision runs at the same time.
 python -m benchmarks.many_records [--twins 100] [--base REVISION_OR_FOLDER]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

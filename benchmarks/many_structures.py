@@ -7,8 +7,6 @@ resident memory, which includes mapped files, reaches the limit.
 python -m benchmarks.many_structures [--shape 500 512 512] [--patch 512 512] [--limit 4]
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Time one run of the workload, through p2pftl or as the bare loop."""
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

@@ -8,8 +8,6 @@ are timed again after the reading, and compared with the rest of it. All times a
 including those of the worker processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

@@ -1,7 +1,5 @@
 """Benchmark networks in plain PyTorch, for the bare loop and the other frameworks."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -7,8 +7,6 @@ all test sets together. A round's time is the CPU time between the starts of two
 python -m benchmarks.own_loop [--rounds 6] [--repetitions 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

@@ -11,8 +11,6 @@ python -m benchmarks.pacs answer|memory|long|pull [--executor ray|local] [--quie
 [--studies 1000] [--out FILE.json]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

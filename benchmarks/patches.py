@@ -7,8 +7,6 @@ time of the GPU's kernels is not measured. The whole preparation on the CPU is s
 python -m benchmarks.patches OTHER_CHECKOUT [--repetitions 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import subprocess

@@ -9,8 +9,6 @@ python -m benchmarks.precision [--backbones NAME ...] [--accuracy NAME ...] [--r
 [--epochs 8] [--out FILE.json]
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

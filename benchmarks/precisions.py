@@ -1,7 +1,5 @@
 """Scenario settings for each numerical precision."""
 
-from __future__ import annotations
-
 from typing import Any
 
 PRECISIONS = ("fp32", "bf16", "auto")

@@ -10,8 +10,6 @@ python -m benchmarks.pretrained [--models OWNER/NAME ...] [--parts features lora
 [--repeat 5] [--images 621] [--data FOLDER] [--executor local] [--out FILE.json]
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

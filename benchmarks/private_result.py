@@ -7,8 +7,6 @@ fits the public head to a noisy total of half of the patients. The other half is
 which test patients are drawn, and whose exact AUROC the interval must cover.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from pathlib import Path

@@ -5,8 +5,6 @@ python -m benchmarks.quickstart_seeds [--out FOLDER]
 The exit code is 1 if a target is missed. Use other seeds to tune the scenario.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import sys

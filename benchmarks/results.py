@@ -4,8 +4,6 @@ A row is flat. Text, whole numbers and true/false say what was measured; a float
 repeated ones, is a figure.
 """
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

@@ -7,8 +7,6 @@ python -m benchmarks.revisions OTHER_CHECKOUT [--models M1 M2 R18] [--twins 2] [
 [--methods gossip fedprox scaffold gossip_exact]
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -4,8 +4,6 @@ python -m benchmarks.rounds [--models M1 M2 R18] [--twins 8 16] [--rounds 6] [--
 [--precision fp32 bf16] [--base REVISION] [--out FILE.json]
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import tempfile

@@ -11,8 +11,6 @@ python -m benchmarks.scale [--series M1 frozen tree records] [--twins 8 64 256 1
 [--executor local] [--out FILE.json]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

@@ -3,8 +3,6 @@
 python -m benchmarks.secure_aggregation [--model M1] [--twins 8] [--repeat 3] [--workers 2]
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from statistics import median

@@ -6,8 +6,6 @@ Volumes are segmented and scored by the same code in both cases, so that is left
 python -m benchmarks.segmentation [--steps 10] [--rounds 5] [--out FILE.json]
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

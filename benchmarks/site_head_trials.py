@@ -5,8 +5,6 @@ This file also runs with earlier versions of p2pftl, so it imports nothing from 
 python benchmarks/site_head_trials.py FEATURES.npz
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

@@ -7,8 +7,6 @@ Balanced accuracies are those of the heads themselves, in percent. The cases nam
 epsilon 3 and a secure sum.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ And what the live view costs a round.
 python -m benchmarks.start [--twins 8 64] [--repeat 3] [--out FILE.json]
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Callable, Sequence

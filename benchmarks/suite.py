@@ -6,8 +6,6 @@ FILE.json
 Nothing else should run meanwhile. What is done so far is written after every part.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import json

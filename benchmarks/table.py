@@ -5,8 +5,6 @@ python -m benchmarks.table RESULT.json [MORE.json ...] [--page docs/performance.
 Without --page the tables are printed.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import re

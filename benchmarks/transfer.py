@@ -6,8 +6,6 @@ feature cache: its first seed is cold, and the later ones are warm.
 python -m benchmarks.transfer [--manifest FILE] [--variants NAME ...] [--seeds 3] [--out FILE.json]
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import importlib

@@ -7,8 +7,6 @@ hospitals' test patients and the privacy noise. The pool of patients is the same
 With `--nodules`, the patients are the real lung nodules in $P2PFTL_DATA.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import io

@@ -1,7 +1,5 @@
 """Monitor a command: time to its first output, memory and CPU time of its process tree."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

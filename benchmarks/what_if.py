@@ -7,8 +7,6 @@ images once, so a setting costs its command's CPU time minus that of predict. Me
 Python's and NumPy's allocations, with a smaller network input so that many images are affordable.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import tracemalloc

@@ -4,8 +4,6 @@ The images are noise: time is measured, nothing is learnt. This module needs num
 peers in their own environments can use it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

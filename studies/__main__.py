@@ -4,8 +4,6 @@ Finished runs are kept, so the same command continues after Ctrl-C. After a chan
 give another --out.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Name the patients of the breast ultrasound, whose Egyptian collection has none."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

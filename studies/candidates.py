@@ -1,7 +1,5 @@
 """Cut patches around the nodules of CT slices, and around bright spots that are no nodules."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ The download has a mask of the lungs and a mask of the infection for each radiog
 turns the masks into boxes. See Tahir et al. 2021, https://doi.org/10.1016/j.compbiomed.2021.105002.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

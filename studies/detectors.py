@@ -1,7 +1,5 @@
 """Score and compare detectors from the boxes that their runs have saved."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tune one setting on a grid that grows until its best value is not at its edge."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Build the tables and charts that several studies have. Scores are shown in per cent."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

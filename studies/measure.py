@@ -1,7 +1,5 @@
 """Run the experiments of a study with `p2pftl compare`, and keep what its page needs."""
 
-from __future__ import annotations
-
 import csv
 import json
 import shutil

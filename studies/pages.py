@@ -1,7 +1,5 @@
 """Write the tables and pictures of the documentation from the results files."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

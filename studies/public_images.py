@@ -1,7 +1,5 @@
 """Make the public images of the private runs on nodules, and the projection that they give."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

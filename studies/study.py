@@ -1,7 +1,5 @@
 """Declare a study, and read and write its results file."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Read and write the CSV tables of the studies."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Shared test settings and fixtures: deterministic examples, and synthetic CT drawn once."""
 
-from __future__ import annotations
-
 import gc
 import html
 import math

@@ -1,7 +1,5 @@
 """Test with canaries in every input file that no patient identifier leaves its twin."""
 
-from __future__ import annotations
-
 import base64
 import logging
 import os

@@ -1,7 +1,5 @@
 """Test that the stand-in for a GPU refuses what CUDA refuses, and allows what it allows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -8,8 +8,6 @@ environments of their own, unless they are installed here; see `benchmarks.peers
 median time between the marks of two rounds, without the first two rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

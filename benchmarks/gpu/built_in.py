@@ -3,8 +3,6 @@
 Each mean is scored on as many images as one site tests. The command gets further arguments.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -6,8 +6,6 @@ The plain loop's images are on the device already. p2pftl's are on the host, and
 each, and stores its features in memory and on disk. Both are timed after a first batch.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

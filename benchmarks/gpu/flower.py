@@ -1,7 +1,5 @@
 """Flower's FedAvg in its simulation engine on Ray. Every site is scored in each round."""
 
-from __future__ import annotations
-
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp

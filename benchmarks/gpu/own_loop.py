@@ -1,7 +1,5 @@
 """p2pftl with the Dataset and the loop of the plain script. Every site is scored in each round."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import p2pftl

@@ -1,7 +1,5 @@
 """pfl-research at its best: the images lie on the GPU, and only the first round is scored."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """FedAvg as a researcher writes it, with PyTorch's defaults. Every site is scored in each round."""
 
-from __future__ import annotations
-
 import torch
 from torch.utils.data import DataLoader
 

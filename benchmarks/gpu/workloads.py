@@ -1,7 +1,5 @@
 """The data, networks and loops that all contenders use unchanged. It needs only PyTorch."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

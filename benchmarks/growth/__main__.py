@@ -10,8 +10,6 @@ The case `twins` measures the CPU time of a round against the number of twins. A
 the first training in it to the first in the next. The first round and the last do not count.
 """
 
-from __future__ import annotations
-
 import argparse
 import compileall
 import json

@@ -1,7 +1,5 @@
 """Run the project with p2pftl, in the working folder."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import p2pftl

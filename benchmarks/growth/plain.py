@@ -1,7 +1,5 @@
 """Run the project as a plain FedAvg script, in which every site trains in every round."""
 
-from __future__ import annotations
-
 import torch
 from torch.utils.data import DataLoader
 

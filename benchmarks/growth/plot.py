@@ -1,7 +1,5 @@
 """Plot the cost of a round against the number of twins."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

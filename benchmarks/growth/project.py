@@ -3,8 +3,6 @@
 This module imports nothing from p2pftl, because Flower runs it in another environment.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

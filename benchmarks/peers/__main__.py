@@ -9,8 +9,6 @@ and some minutes. The environments are temporary unless --environments names a f
 One repeat runs the bare loop, every peer and p2pftl once. Ratios compare runs of the same repeat.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 Runs in a peer's environment: torch and numpy, nothing of p2pftl.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

@@ -3,8 +3,6 @@
 Clients train, then score what the server averaged.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

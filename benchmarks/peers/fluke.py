@@ -1,7 +1,5 @@
 """fluke: FedAvg in one process; every client scores its model after local training."""
 
-from __future__ import annotations
-
 import torch
 from fluke import DDict, FlukeENV
 from fluke.algorithms.fedavg import FedAVG

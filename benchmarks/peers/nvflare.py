@@ -4,8 +4,6 @@ All rounds are one task, so clients do not poll the server between rounds. The s
 messages between neighbours, which is NVFlare's default.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Define the client that NVFlare's simulator imports into the process of each twin."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 Every node votes for all as trainers.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Any

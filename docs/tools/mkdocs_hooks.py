@@ -3,8 +3,6 @@
 A link may lead to any file or folder of the repository; the site gets a page that shows it.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

@@ -3,8 +3,6 @@
 The timelines are the report's own figures, from those runs of the page that have `--out`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

@@ -4,8 +4,6 @@ The terminal is the live view as it stood at a share of the run's virtual time; 
 photographed by a headless Chromium.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import re

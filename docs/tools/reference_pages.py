@@ -3,8 +3,6 @@
 That writes the pages of commands, scenario keys and methods; two others exist only in the site.
 """
 
-from __future__ import annotations
-
 import ast
 import html
 import json

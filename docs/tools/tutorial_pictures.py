@@ -3,8 +3,6 @@
 The tool follows the page as a reader does, on Ray. It needs Chromium and the developer tools.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import signal

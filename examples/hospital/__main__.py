@@ -1,7 +1,5 @@
 """Run three simulated hospitals: scanners, a PACS and a node each, for some simulated days."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -6,8 +6,6 @@ Each site gets a folder with one DICOM slice for each patient, and the table `ma
 and south are large. West learns from a few patients, and its table marks all others as test.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A CT dose report with the items of PS3.16 TID 10011 that a scanner twin reads."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 

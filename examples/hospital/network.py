@@ -1,7 +1,5 @@
 """Send DICOM objects on loopback, find free ports, wait for conditions, and end processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -7,8 +7,6 @@
 What the node sends is stored but not forwarded. What the node does not acknowledge is repeated.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

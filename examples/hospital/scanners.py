@@ -7,8 +7,6 @@
 The same arguments always give the same pixels and UIDs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime

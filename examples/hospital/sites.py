@@ -1,7 +1,5 @@
 """Sites that receive studies, made and run by the command line as their operators would."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

@@ -1,7 +1,5 @@
 """The days of the demo: studies, late labels, and one scanner that drifts and returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta

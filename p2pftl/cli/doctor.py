@@ -1,7 +1,5 @@
 """Define the `doctor` command: report the installation, and train one step."""
 
-from __future__ import annotations
-
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.core.utils.terminal_text import print_text
 

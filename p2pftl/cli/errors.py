@@ -1,7 +1,5 @@
 """Turn the exceptions of a command into one-line messages and exit codes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """Define the `figures` command."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Print how a run or a comparison ended, and choose the exit code."""
 
-from __future__ import annotations
-
 import signal
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The metrics that follow from predicted classes, for runs, sites and tables alike."""
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 

@@ -1,7 +1,5 @@
 """User-facing errors, each with a code, a location and a suggested fix."""
 
-from __future__ import annotations
-
 import difflib
 import errno
 import os

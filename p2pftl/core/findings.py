@@ -4,8 +4,6 @@ The checks in `reporting/results/checks.py` make the findings of a run. Outputs 
 them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

@@ -18,8 +18,6 @@ Such an interval covers other test patients of the same sites, for the models as
 It does not cover other training patients, other hospitals or the choice of settings.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

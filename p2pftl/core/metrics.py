@@ -3,8 +3,6 @@
 Summary, report, live view and comparison read them, and know no metric by name.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

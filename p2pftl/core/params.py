@@ -1,7 +1,5 @@
 """Flatten a model's tensors into one vector, so that aggregation takes few operations."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterable, Mapping, Sequence

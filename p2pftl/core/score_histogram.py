@@ -7,8 +7,6 @@ The confidence interval covers three errors: the sampling of the patients, the n
 unknown order of the scores within a bin. `benchmarks/private_result.py` measures its coverage.
 """
 
-from __future__ import annotations
-
 import math
 from statistics import NormalDist
 

@@ -1,7 +1,5 @@
 """Acquisition settings of a CT scanner in a scenario."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Annotated, Literal

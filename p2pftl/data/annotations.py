@@ -1,7 +1,5 @@
 """Bounding boxes as annotation files give them, and the reader of a Pascal VOC file."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A zip member has a path such as `studies/a.zip/series 1/1.dcm`. Nothing is extra
 because that would create a second copy of the patients' images.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re

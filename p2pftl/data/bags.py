@@ -16,8 +16,6 @@ References: Dietterich et al. 1997, https://doi.org/10.1016/S0004-3702(96)00034-
 al. 2019, https://doi.org/10.1038/s41591-019-0508-1.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Images with bounding boxes around findings, for detection."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any, Self

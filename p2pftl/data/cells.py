@@ -1,7 +1,5 @@
 """Rules for the cells of a table: missing values, numbers and truth values."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable

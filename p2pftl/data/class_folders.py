@@ -1,7 +1,5 @@
 """Label images by their class folders, which may lie in the folders train, val and test."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from pathlib import Path

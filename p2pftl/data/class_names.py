@@ -1,7 +1,5 @@
 """Unify the spellings of class names across sites."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import Counter

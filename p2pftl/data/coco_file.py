@@ -1,7 +1,5 @@
 """Reader for the images and boxes in a COCO file."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Samples, shards and pixel arrays, and the interfaces of data sources and patient splits."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Tell colour images from grey ones, and convert between the two."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any

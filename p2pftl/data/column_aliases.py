@@ -3,8 +3,6 @@
 A run refuses these names, and `importing.columns` recognises them.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Extra manifest columns: covariates for the head, and subgroups for the report."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ cortical bone of ICRU 44. Other tissues are taken to be like water, though real 
 darker at 80 kV.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 REFERENCE_KV = 120.0  # the anatomy gives its CT numbers for this voltage

@@ -1,7 +1,5 @@
 """Summarise all faults of a data set in one error, and list them for the data's owner."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Safe access to the files of a data folder, and resizing of images."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Collect warnings about skipped, changed or uncertain data, without quoting headers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

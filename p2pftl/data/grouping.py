@@ -1,7 +1,5 @@
 """Group items by a key. The groups are in the order in which their keys first occur."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Explain why a file cannot be opened as a picture, without quoting its name or content."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Read a PNG, JPEG or similar image file as 8-bit greyscale or RGB."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from contextlib import suppress

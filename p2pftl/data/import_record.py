@@ -4,8 +4,6 @@ Beside each table or COCO file, the importer keeps a record FILE.import.json. As
 a run stops if a source has changed since, and `p2pftl import` brings the table up to date.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterable, Mapping, Sequence, Set

@@ -1,7 +1,5 @@
 """Normalise the names of the institutions that issue PatientIDs."""
 
-from __future__ import annotations
-
 import re
 
 

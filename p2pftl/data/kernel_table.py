@@ -1,7 +1,5 @@
 """User-defined CT reconstruction kernels, in addition to the four built-in kernels."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise

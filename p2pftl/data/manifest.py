@@ -1,7 +1,5 @@
 """Read manifests: CSV tables with the columns `file,label[,patient][,split][,scanner]`."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

@@ -10,8 +10,6 @@ filter removes the coarse anatomy that all patients share. The search has two st
 Mirrored, rotated and strongly cropped copies are not found.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Read the arrays of an untrusted .npz file, without ever loading a pickle."""
 
-from __future__ import annotations
-
 import math
 import zipfile
 from collections.abc import Callable, Iterator

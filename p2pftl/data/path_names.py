@@ -1,7 +1,5 @@
 """Read the folder names along a path, and the words in a name such as `lungMasks_2`."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

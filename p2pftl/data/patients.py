@@ -1,7 +1,5 @@
 """Detect duplicate images, and merge and pseudonymise patient keys."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Hashable, Iterable, Sequence

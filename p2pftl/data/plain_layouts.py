@@ -4,8 +4,6 @@ These checks never change how a file is read. Data that pass also pass with any 
 the withdrawal of one patient cannot stop the others.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterator, Sequence

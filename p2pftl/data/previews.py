@@ -1,7 +1,5 @@
 """Draw images with their labels, boxes or contours, for the report and the contact sheet."""
 
-from __future__ import annotations
-
 import io
 from collections import Counter
 from collections.abc import Iterable, Sequence

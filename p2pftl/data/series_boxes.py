@@ -3,8 +3,6 @@
 `predict` joins boxes into findings by this rule, and so does the evaluation of whole scans.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass

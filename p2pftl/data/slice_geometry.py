@@ -1,7 +1,5 @@
 """Bring a slice and its boxes into the standard orientation, and fit them into a square."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

@@ -20,8 +20,6 @@ The Dirichlet split follows Hsu, Qi and Brown 2019, https://arxiv.org/abs/1909.0
 2022, https://arxiv.org/abs/2102.02079.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """How a stored image was acquired, and the interface through which readers rescan it."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated, Protocol

@@ -1,7 +1,5 @@
 """Join a table without file names to files, by keys such as the patient and the slice number."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 

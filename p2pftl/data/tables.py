@@ -4,8 +4,6 @@ Every table of a user is read by `read_table`. No cell changes how another cell 
 for single values are in `cells`.
 """
 
-from __future__ import annotations
-
 import codecs
 import csv
 import io

@@ -6,8 +6,6 @@ penalty by the number of records gives the same head as their sum. There are no 
 sites, no calibration and no peer weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any

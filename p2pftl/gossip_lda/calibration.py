@@ -5,8 +5,6 @@ publishes the summed log losses at several temperatures. The record starts with 
 of the statistics that the head was fitted to. The basis shows whether the losses are up to date.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Collection, Mapping

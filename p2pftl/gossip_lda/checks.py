@@ -15,8 +15,6 @@ faulty or malicious site could ruin it. There are three defences:
 The checks use no local images, so twins that hold the same statistics reach the same result.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import defaultdict

@@ -14,8 +14,6 @@ has since left or renewed its keys. A forger would have to replace the keys of a
 so most sites of the roster, and at least two, must still have the keys in their slots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgpack

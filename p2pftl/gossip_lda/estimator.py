@@ -3,8 +3,6 @@
 The estimator needs no twin, no network and no torch. `private.estimator` is the other estimator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial

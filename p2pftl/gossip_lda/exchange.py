@@ -11,8 +11,6 @@
 A live federation that keeps learning runs in cycles, each of which has a last round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

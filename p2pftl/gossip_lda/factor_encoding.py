@@ -13,8 +13,6 @@ At a width of 1,536, this takes about 3 kB for each image, and at most 2.4 MB fo
 A weak penalty would amplify the rounding, so the entries are then f32 (see `choose_entry_type`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

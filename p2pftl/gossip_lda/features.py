@@ -1,7 +1,5 @@
 """Turn a twin's images into embeddings. All later steps work without the network."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING

@@ -25,8 +25,6 @@ The latter detects a moved threshold. A regression is judged by its squared erro
 The result depends on the site's patients and must not leave the site. This module imports no torch.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -3,8 +3,6 @@
 Peer weights and site heads never leave the site. This module needs no twin and imports no torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Install a twin's head after gossip LDA has added up the records."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Sequence
 from statistics import fmean, geometric_mean

@@ -1,7 +1,5 @@
 """Reuse a result between rounds, in most of which neither the images nor the records change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

@@ -9,8 +9,6 @@ while they do not exist. The report compares the uncalibrated shared head with t
 private run saves the public head. The pooling has a 1 for each block that uses key slices.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -27,8 +27,6 @@ Reference: Evgeniou and Pontil 2004, "Regularized multi-task learning",
 https://doi.org/10.1145/1014052.1014067. This module imports no torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

@@ -17,8 +17,6 @@ both sites have. In regression, an offset or too large a scale also lowers the c
 The weights depend on the site's patients and must not leave the site. This module imports no torch.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from typing import NamedTuple

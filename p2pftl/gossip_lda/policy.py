@@ -1,7 +1,5 @@
 """The scenario keys, requirements and cost of `knowledge: lda` and `exchange: records`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace

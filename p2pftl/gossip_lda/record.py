@@ -14,8 +14,6 @@ are a `DenseRecord`, and so is everything that must add up under masks or noise.
 (see `private`) is one block with a layout of its own. This module imports no torch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from abc import ABC, abstractmethod

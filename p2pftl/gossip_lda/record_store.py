@@ -19,8 +19,6 @@ Wire formats:
 Reference: Shapiro et al. 2011, https://doi.org/10.1007/978-3-642-24550-3_29
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Callable, Container, Hashable, Iterable, Mapping, Sequence

@@ -25,8 +25,6 @@ Invariants:
 Reference: Demers et al. 1987, https://doi.org/10.1145/41840.41841
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -10,8 +10,6 @@ A secure sum has the form [class statistics | one signed flag for each twin]. A 
 if it adds patients, see `contributor_flags`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import ClassVar, cast

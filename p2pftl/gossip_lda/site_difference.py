@@ -24,8 +24,6 @@ therefore counts as different in any case.
 The result depends on the site's patients and must not leave the site. This module imports no torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median_low
 

@@ -1,7 +1,5 @@
 """Sum a site's embeddings into its record, without the images that the site may not share."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

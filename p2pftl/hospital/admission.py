@@ -1,7 +1,5 @@
 """Admit a site to a federation after validating the terms and getting the operator's consent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from datetime import date

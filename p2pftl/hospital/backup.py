@@ -5,8 +5,6 @@ keep tables with patient IDs in the site folder too. The ledger is copied last, 
 every release in the other parts.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Limit unauthenticated connections, so that they cannot exhaust the file descriptors."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import threading

@@ -5,8 +5,6 @@ that an experiment has run on, or was given by `p2pftl site reuse`. The file hol
 hashes, because a folder can be named after a patient or a ward.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

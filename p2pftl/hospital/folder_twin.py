@@ -1,7 +1,5 @@
 """Build a twin that reads a folder or table, without the patients who have withdrawn."""
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import dataclass, replace
 

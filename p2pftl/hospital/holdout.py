@@ -23,8 +23,6 @@ does not, because differential privacy requires that no patient affects whether 
 trained on.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

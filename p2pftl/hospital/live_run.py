@@ -1,7 +1,5 @@
 """Start the twins' hosts and collect results, for both real live runs and rehearsals."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -4,8 +4,6 @@ Settings that need a central process are rejected. Settings that only control th
 scripted incidents, are removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path

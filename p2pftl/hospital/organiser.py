@@ -1,7 +1,5 @@
 """The organiser's tasks: create a federation file, propose experiments and change members."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Check a site before a run: disk, data, privacy budget, training time, links and deadline."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

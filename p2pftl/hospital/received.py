@@ -1,7 +1,5 @@
 """Build a twin whose data are the studies that its site receives by DICOM."""
 
-from __future__ import annotations
-
 import weakref
 from collections import Counter
 from collections.abc import Sequence

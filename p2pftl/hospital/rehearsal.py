@@ -1,7 +1,5 @@
 """Rehearse a live run on this machine: one node per twin, with TLS on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Find the received series that a site's experiments use, and let the others expire."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

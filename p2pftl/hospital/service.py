@@ -1,7 +1,5 @@
 """Write the systemd unit that keeps a node running."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import sys

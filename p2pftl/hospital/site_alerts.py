@@ -1,7 +1,5 @@
 """List what needs a site operator's attention, for the page, the status and Prometheus."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Build the tables and charts of a site's status page."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Run a node's DICOM receiver, PACS result service and status page in background threads."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

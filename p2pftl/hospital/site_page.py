@@ -1,7 +1,5 @@
 """Update the status page (`site.html`) and scanner pages of a site that receives studies."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress

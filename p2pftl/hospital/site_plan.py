@@ -1,7 +1,5 @@
 """Plan the run of one site, which knows the whole topology but has only its local data."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Run the node of one site in a federation, until all members are done."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Split a twin's patients into training, validation and test sets, and save the assignment."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pftl.data.cohort import Catalogue, Shard

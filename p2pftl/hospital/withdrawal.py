@@ -1,7 +1,5 @@
 """Find a patient in a site's folders, and delete what the node holds of withdrawn patients."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pftl.data.cohort import SampleIdentity

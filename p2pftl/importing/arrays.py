@@ -1,7 +1,5 @@
 """Import an .npz file: pictures with masks, with classes, or with several label columns."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.core import codes

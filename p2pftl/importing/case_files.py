@@ -9,8 +9,6 @@ An update infers no intent. The digests in the record tell which of these states
 Exclusions survive in every state; see `exclusions`.
 """
 
-from __future__ import annotations
-
 import csv
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Recognise the standard columns of a user's table under other names, such as `hospital`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace

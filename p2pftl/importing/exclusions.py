@@ -4,8 +4,6 @@ An exclusion follows a file that has moved, and covers the further files of a pa
 are all excluded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import PurePosixPath
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What the importer has understood of a data folder."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path

@@ -6,8 +6,6 @@ several images. So `Covid (12).png` has no groups: `Covid` is a whole class, and
 single image. Augmented copies count as their original, so that they prove no patient.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence, Set

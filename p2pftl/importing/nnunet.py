@@ -1,7 +1,5 @@
 """Import a data set in the layout of nnU-Net or of the Medical Segmentation Decathlon."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

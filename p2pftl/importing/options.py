@@ -1,7 +1,5 @@
 """What a user states about a data folder. A statement wins over any guess."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal

@@ -4,8 +4,6 @@ The column `patient` holds only what the user has stated. A guess goes to the co
 which keeps files together in a split and does nothing else.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

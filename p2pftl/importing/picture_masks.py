@@ -1,7 +1,5 @@
 """Import pictures with masks, and find the structures in a sample of the masks."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Import a folder of ordinary image files, with their classes, boxes or masks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

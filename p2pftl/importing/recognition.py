@@ -4,8 +4,6 @@ All files are listed, but only a sample is opened. Errors never contain the name
 subfolder, because it could identify a patient.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Import DICOM slices with their classes or boxes, or volumes with their classes or masks."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

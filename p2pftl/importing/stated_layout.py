@@ -1,7 +1,5 @@
 """Import the files that the user has stated by `--files` and `--masks`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Accept other column names in the tables that cannot be imported, such as a PACS label table."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Import the data of an existing scenario or site, and add the files that have come since."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace

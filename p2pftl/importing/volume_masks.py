@@ -1,7 +1,5 @@
 """Import CT volumes with masks, and find the structures in a sample of the masks."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Image augmentation: random shifts, flips and rescans."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

@@ -3,8 +3,6 @@
 This module imports no torch, so that a run can be planned before torch is loaded.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

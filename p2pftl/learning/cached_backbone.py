@@ -10,8 +10,6 @@ The result does not depend on the settings of `feature_cache`, which only affect
 module imports no torch, so that a run can be planned before torch is loaded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pftl.core.params import ParameterLayout, count_elements

@@ -1,7 +1,5 @@
 """Calibration of a classifier, as an optional metric."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Scenario settings for learning. Imports no torch, so that a scenario is read quickly."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping

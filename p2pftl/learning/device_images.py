@@ -4,8 +4,6 @@ A GPU gets a cohort once, in its stored type, if there is room. Otherwise it get
 type. Conversion, windows, shifts and flips then run there, by the same code as on the CPU.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Move tensors to a GPU without waiting for it, and keep those there that are used again."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ Differential privacy must also hold for a network that mixes the images of a bat
 does. A private network therefore runs on one image at a time, and has a disk cache of its own.
 """
 
-from __future__ import annotations
-
 import hashlib
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Store the features of single images in memory, and on disk for later runs."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Hashable, Mapping, Set

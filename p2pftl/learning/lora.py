@@ -11,8 +11,6 @@ See Hu et al. 2022, https://arxiv.org/abs/2106.09685. This module imports no tor
 is changed.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -9,8 +9,6 @@ the two disagree, and its compiler reads it. Both are therefore always set toget
 This module imports torch lazily, because a run's driver may not need it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Classification metrics of a model on a cohort."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from statistics import fmean

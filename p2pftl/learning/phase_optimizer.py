@@ -1,7 +1,5 @@
 """Optimizer of one training phase, and its state between rounds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Protocol

@@ -6,8 +6,6 @@ share results through a folder. A result that is missing or damaged is computed 
 changes only the time that a run takes.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -9,8 +9,6 @@ twins hold the means 2, 4 and 0 with the shares 1, 1 and 0, averaging gives 2 an
 feature's mean is 2 / (2/3) = 3.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Choose the positive class of a binary classifier, and thresholds on validation data."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

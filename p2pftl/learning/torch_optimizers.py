@@ -1,7 +1,5 @@
 """Create any torch.optim optimizer by name, and save and restore its state."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 This module imports torch lazily, because `p2pftl.policies` exports its class.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any

@@ -16,8 +16,6 @@ For FedPer see Arivazhagan et al. 2019, https://arxiv.org/abs/1912.00818, and fo
 2021, https://arxiv.org/abs/2102.07623. This module imports no torch.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -7,8 +7,6 @@ function passes to `TrainingRound.keep`. Both are in a twin's checkpoint, so a r
 result in one process, on Ray, and after a crash or a resume.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

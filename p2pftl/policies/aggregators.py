@@ -20,8 +20,6 @@ References:
 - Stochastic gradient push: Assran et al. 2019, https://arxiv.org/abs/1811.10792
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar

@@ -7,8 +7,6 @@ its block. For example, the block (0.5, -1.27, 0.004) has the scale 1.27 / 127 =
 Reference for block-wise quantisation: Dettmers et al. 2022, https://arxiv.org/abs/2110.02861
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -11,8 +11,6 @@ the consensus leans towards B.
 Reference: Xiao, Boyd and Lall 2005, https://doi.org/10.1109/IPSN.2005.1440896
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Annotated, ClassVar

@@ -4,8 +4,6 @@ The file's hash becomes a key of the scenario. A saved run therefore cannot be r
 with a file that has changed, and a comparison does not reuse its runs.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterator

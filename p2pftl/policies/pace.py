@@ -12,8 +12,6 @@ trains would overwrite its model.
 FedAsync uses the same polynomial discount: Xie et al. 2019, https://arxiv.org/abs/1903.03934
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """Peer selection: choose the neighbours that a twin sends to in a round."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache

@@ -19,8 +19,6 @@ References:
 - Nearest-neighbour mixing (NNM): Allouah et al. 2023, https://arxiv.org/abs/2302.01772
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

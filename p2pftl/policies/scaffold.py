@@ -18,8 +18,6 @@ approximates the mean gradient, and the method departs from the paper.
 Reference: Karimireddy et al. 2020, algorithm 1, https://arxiv.org/abs/1910.06378
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar

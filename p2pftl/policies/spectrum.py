@@ -3,8 +3,6 @@
 This module imports scipy, which a twin does not need.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING

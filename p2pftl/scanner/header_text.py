@@ -4,8 +4,6 @@ Free text can contain the name of a person or a hospital, so it must not reach a
 message.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

@@ -1,7 +1,5 @@
 """List the modules that a scenario's actors will import, so that they are imported only once."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 
 from p2pftl.scenario.schema import Scenario

@@ -4,8 +4,6 @@ Each policy and section declares its own requirements (see `plugins.requirements
 evaluates them, and adds the checks that do not belong to a single policy.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, fields, is_dataclass

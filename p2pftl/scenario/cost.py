@@ -1,7 +1,5 @@
 """Estimate the network traffic and the simulated duration of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean

@@ -10,8 +10,6 @@ While partners and training times stay the same, no twin waits longer than one r
 twin. Otherwise a fast twin can get several rounds ahead before it meets a slow one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Build the federation of a scenario: participants, topology and data split, without a model."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

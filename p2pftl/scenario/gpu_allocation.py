@@ -4,8 +4,6 @@ Each process gets one card, and sees no other. The sizes below are estimates, wh
 confirmed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 

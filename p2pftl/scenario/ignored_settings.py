@@ -3,8 +3,6 @@
 They are not errors, so that one file can serve all methods of a comparison.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from p2pftl.data.holdout.partition_table import PartitionTable

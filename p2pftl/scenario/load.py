@@ -8,8 +8,6 @@ Settings are layers, and the last layer that sets a key wins:
 4. the variant. If the user runs one chosen variant, the overrides come after it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Let each twin form its training batches as the user's `DataLoader` for its data does."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import astuple, replace

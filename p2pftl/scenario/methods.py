@@ -28,8 +28,6 @@ References:
 `gossip_lda` is explained in `p2pftl.gossip_lda`, and `gossip_exact` in `policies.exchanges`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

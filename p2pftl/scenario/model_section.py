@@ -1,7 +1,5 @@
 """Parse a scenario's `model` section: a built-in, pretrained or custom network."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

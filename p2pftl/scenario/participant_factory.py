@@ -3,8 +3,6 @@
 A twin reads its images in its own process, so images are never sent between processes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """Plan a run before any training: participants, data, model and predicted cost."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """Adapt a scenario's data settings to its pretrained model, and pin the model's weights."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial

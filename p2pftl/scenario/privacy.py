@@ -1,7 +1,5 @@
 """Calibrate the noise and the privacy budget of twins before a run."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

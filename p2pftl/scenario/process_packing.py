@@ -1,7 +1,5 @@
 """Assign the participants of a run to processes."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Every twin holds these images, and the projection is not protected by noise. The
 show no patient of the run. If no folder is named, crops of synthetic CT serve as the public images.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Predict how much each twin's training counts under push-sum."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from p2pftl.topology.graph import Topology

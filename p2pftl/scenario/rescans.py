@@ -4,8 +4,6 @@ Each patient is rescanned by the scanner of the twin that holds them, also in th
 and in the baselines. A live site builds its federation without this module.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

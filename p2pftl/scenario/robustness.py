@@ -1,7 +1,5 @@
 """Check a scenario's robust aggregation rules against its graph, attackers and label skew."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence, Set
 

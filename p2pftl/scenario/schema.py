@@ -3,8 +3,6 @@
 The `Attributes:` sections are shown to users by `p2pftl schema`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

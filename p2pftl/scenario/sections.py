@@ -3,8 +3,6 @@
 The `Attributes:` sections are shown to users by `p2pftl schema`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal

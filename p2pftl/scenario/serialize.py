@@ -1,7 +1,5 @@
 """Write a scenario as YAML with every key, so that a run folder records exactly what was run."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping, Sequence
 from functools import cache

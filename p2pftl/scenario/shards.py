@@ -1,7 +1,5 @@
 """List the data of a simulation, and divide them among the twins."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Define the source task: a pretraining scenario that supplies the initial model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any

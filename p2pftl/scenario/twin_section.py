@@ -1,7 +1,5 @@
 """Define the keys under `twins.NAME`: a twin's scanner, and what the twin can compute."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Save participant states and checkpoints of the whole run to disk."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

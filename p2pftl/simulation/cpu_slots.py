@@ -5,8 +5,6 @@ once take 20 % longer than eight taking turns. A slot is a file lock, which the 
 releases if the process holding it dies. A process that frees a slot wakes the next through a pipe.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -1,7 +1,5 @@
 """Define a simulated participant's event queue, message envelopes and step results."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Buffer a run's events so that they can be emitted in virtual-time order."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Interface between the scheduler and the executor that runs the participants."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Wrap an executor so that Ctrl-C takes effect only during blocking calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run all participants in this process, without Ray: for tests, debugging and notebooks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path

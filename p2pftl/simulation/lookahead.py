@@ -49,8 +49,6 @@ References:
   https://doi.org/10.1016/0304-3975(95)00079-8
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Drive a twin or the cloud in virtual time, with simulated links, outages and training times."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass

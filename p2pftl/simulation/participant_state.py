@@ -1,7 +1,5 @@
 """Define the scheduler's per-participant state and its checkpoint format."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Find and kill child processes, so that none outlives a run."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable, Iterable

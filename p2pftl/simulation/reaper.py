@@ -5,8 +5,6 @@ All descendants of the main process inherit a marker in an environment variable,
 finds them even after their parent is gone.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

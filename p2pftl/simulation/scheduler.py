@@ -53,8 +53,6 @@ References:
 - Fujimoto, "Parallel discrete event simulation", 1990. https://doi.org/10.1145/84537.84545
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, insort
 from collections import Counter

@@ -1,7 +1,5 @@
 """Run a group of participants in one process, for the local or the Ray executor."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Convert a networkx graph to a topology: name its twins, and read the settings of its links."""
 
-from __future__ import annotations
-
 import math
 import re
 import unicodedata

@@ -5,8 +5,6 @@ Times are virtual seconds (`at`, `until`) or device days after the start of the 
 simulated device behind the twin acts on it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import MISSING, dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """Topologies that are given as a list of edges."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

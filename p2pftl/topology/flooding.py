@@ -1,7 +1,5 @@
 """Predict how long it takes until every twin has one message of every other twin."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import networkx as nx

@@ -4,8 +4,6 @@ The arguments do not tell the size of a graph: `balanced_tree(10, 9)` has a bill
 they tell the time, because some generators try until they succeed.
 """
 
-from __future__ import annotations
-
 import math
 import resource
 import sys

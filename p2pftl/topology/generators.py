@@ -4,8 +4,6 @@ A scenario can name only a function that networkx exports from its generator mod
 only numbers. A federation contains the edges of the graph instead, so a site calls no generator.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Callable, Mapping

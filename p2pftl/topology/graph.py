@@ -1,7 +1,5 @@
 """The communication graph between twins in each round, and validation of twin names."""
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from array import array

@@ -1,7 +1,5 @@
 """Read a topology from a GraphML file."""
 
-from __future__ import annotations
-
 import difflib
 import warnings
 from collections import Counter

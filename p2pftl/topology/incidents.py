@@ -6,8 +6,6 @@ are in device_incidents.py. Times are virtual seconds or, with `unit: rounds`, r
 `until: null` means no end.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence

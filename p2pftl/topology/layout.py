@@ -1,7 +1,5 @@
 """Compute the positions of twins for drawing a topology."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import networkx as nx

@@ -1,7 +1,5 @@
 """Links between two participants: delay, bandwidth and reliability."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Annotated
 

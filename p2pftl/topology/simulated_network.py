@@ -14,8 +14,6 @@ Reference for the exponential backoff: Paxson et al., "Computing TCP's Retransmi
 6298, 2011, https://doi.org/10.17487/RFC6298
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Check a scenario's incidents against its twins and against each other."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

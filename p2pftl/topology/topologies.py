@@ -20,8 +20,6 @@ References:
   2023, https://arxiv.org/abs/2310.01972
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace

@@ -9,8 +9,6 @@ Example: a twin sends 1 MB to each of three neighbours, over links of 1 MB/s. Wi
 1 MB/s, the messages have left after 1, 2 and 3 s. With 2 MB/s, they have left after 1, 1 and 2 s.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence

@@ -72,8 +72,6 @@ sleeping twin cannot notice a lost call or a failed cloud, so with faults it lis
 `Attendance` holds a twin's knowledge, and `CloudAttendance` the cloud's.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, field

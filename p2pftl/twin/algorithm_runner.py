@@ -1,7 +1,5 @@
 """Run a twin's local algorithms at the right points of a round, and keep their state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Protocol

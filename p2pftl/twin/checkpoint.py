@@ -4,8 +4,6 @@ After a crash, a twin restarts from its `TwinState`. A stopped run resumes from 
 checkpoints of all participants (see `Peer.save_checkpoint`).
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

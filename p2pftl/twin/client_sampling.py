@@ -6,8 +6,6 @@ needs no message and no saved state, and a server cannot pick the members of a s
 Reference for client sampling: McMahan et al. 2017, https://arxiv.org/abs/1602.05629
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from functools import lru_cache

@@ -3,8 +3,6 @@
 The twins continue if it is offline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 from statistics import median_low

@@ -3,8 +3,6 @@
 A policy gets its memory as an argument and returns it, so that it can be saved and restored.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

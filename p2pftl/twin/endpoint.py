@@ -1,7 +1,5 @@
 """Send and receive messages, for twins and the cloud alike."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

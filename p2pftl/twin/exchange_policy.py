@@ -1,7 +1,5 @@
 """Interface of the policies that replace plain gossip with another communication protocol."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Plain gossip: each twin sends its model, then filters and merges the received models."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pftl.core.params import Vector

@@ -3,8 +3,6 @@
 Policies hold no state between calls, so each can be tested with two vectors.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field

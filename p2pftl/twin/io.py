@@ -4,8 +4,6 @@ A driver calls `Peer.handle` with each input and carries out the outputs in thei
 simulator and the live node are the two drivers. All times are seconds on the peer's own clock.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Protocol

@@ -6,8 +6,6 @@ averages them anew in every round, so a lost message leaves no error behind. A c
 secure sums cannot do that; see `p2pftl.twin.secure_aggregation.cloud`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

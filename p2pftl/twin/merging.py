@@ -1,7 +1,5 @@
 """Steps of a merge: filter and align updates, score the model, build the events."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence, Set
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Validate the claims of a signed header against the receiver's knowledge of the run."""
 
-from __future__ import annotations
-
 from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.topology.graph import CLOUD, Topology

@@ -42,8 +42,6 @@ References:
 - Metropolis weights: Xiao, Boyd and Lall 2005, https://doi.org/10.1109/IPSN.2005.1440896
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Merge the models that a twin has received, or take them in place of its own model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Track a twin's differential privacy budget across restarts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 

@@ -6,8 +6,6 @@
    The twin then retracts them (`SharedStudies`), except from a noisy or masked sum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from dataclasses import dataclass
 

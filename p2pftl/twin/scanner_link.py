@@ -10,8 +10,6 @@ Peers receive `device_status` and nothing else. Events, with the whole log of th
 the run.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator

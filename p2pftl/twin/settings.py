@@ -1,7 +1,5 @@
 """Protocol settings that all participants of a run share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

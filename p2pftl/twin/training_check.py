@@ -11,8 +11,6 @@ the model has become worse:
 - otherwise it is kept and reported, because a high learning rate can overshoot in the same way.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

@@ -25,8 +25,6 @@ nothing to wait for. One input leaves `Twin.phase` as it is, or causes one of th
 lists the roles in which a twin leaves out some of these steps.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Interfaces of a twin's pluggable parts: exchange protocol, scanner link and attack hooks."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar, Protocol
 

@@ -1,7 +1,5 @@
 """The cost of a Byzantine twin, and that of differential privacy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.reporting.report.figures.figure import Chart

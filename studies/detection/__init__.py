@@ -1,7 +1,5 @@
 """A Cascade R-CNN on real lung nodules, in single slices and in whole CT scans."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import fmean
 

@@ -1,7 +1,5 @@
 """Train the nodule detectors, and score them on test slices and on whole scans."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """When a network needs a server: label skew, absences, a failed server and a slow uplink."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

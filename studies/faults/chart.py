@@ -1,7 +1,5 @@
 """Draw the score of each method against virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Choose nodules of three classes, and set the test and validation patients aside."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Declare the methods of the study, and the conditions under which they run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

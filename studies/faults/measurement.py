@@ -1,7 +1,5 @@
 """Summarise the runs: scores with their intervals, curves over virtual time, and costs."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Tune the learning rates on the validation patients, and run every method under each condition."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What the guard and the cap gain against forged records, and cost without them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.reporting.report.figures.figure import Chart

@@ -1,7 +1,5 @@
 """Forge records that pass all checks. Each forger has received the honest sites' records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Deal embedded images to sites, and fit their heads with the functions that twins use."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Whether joining helps a site: three countries, a new scanner, unlike labels, confounding."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.experiments.comparison.output.charts import INTERVAL_BAND, VariantCurves

@@ -1,7 +1,5 @@
 """Make federations that are unlike or confounded on purpose, from real images."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

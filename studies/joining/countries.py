@@ -1,7 +1,5 @@
 """Measure what members, small sites and unseen sites gain, on ultrasound from three countries."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import product

@@ -1,7 +1,5 @@
 """Real CT kernels that are confounded with the label, with and without random rescans."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.reporting.report.figures.figure import Chart

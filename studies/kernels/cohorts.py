@@ -1,7 +1,5 @@
 """Write the manifests and partition tables of the study, and the images of its new scanner."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run each method on fixed partitions, with and without rescans, and compare by patient."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

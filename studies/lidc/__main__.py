@@ -3,8 +3,6 @@
 Finished patients are kept, so the same command continues after an interruption.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Download series from the public bucket of the NCI Imaging Data Commons, with idc-index."""
 
-from __future__ import annotations
-
 import logging
 from functools import cache
 from http.client import HTTPException

@@ -1,7 +1,5 @@
 """Keep the images of each finished series, and write the two data sets from them."""
 
-from __future__ import annotations
-
 import io
 import json
 import shutil

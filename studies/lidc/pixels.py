@@ -1,7 +1,5 @@
 """Cut the crops and slices out of a downloaded series."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Download whole scans, and write the table of their nodules' boxes on every slice."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory

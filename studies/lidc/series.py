@@ -1,7 +1,5 @@
 """Choose the series, nodules and slices from the index and the annotations, without a download."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Derive the manifests and boxes. The columns from DICOM headers are left empty."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 from typing import Any

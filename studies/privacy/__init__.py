@@ -1,7 +1,5 @@
 """What class statistics give away, and what their differential privacy costs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Compare the heads by cross-validation over patients, with paired intervals."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from functools import partial

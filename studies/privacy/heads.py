@@ -1,7 +1,5 @@
 """Fit exact, local and private heads to embeddings, with the functions that a twin calls."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass

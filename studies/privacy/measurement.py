@@ -1,7 +1,5 @@
 """Embed the nodules once, compare the heads, and attack and check two real runs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A Cascade R-CNN for COVID-19 in chest radiographs (Ahmed, Ahmad and Jeon 2022)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.reporting.report.figures.figure import Chart

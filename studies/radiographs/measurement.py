@@ -1,7 +1,5 @@
 """Train the detectors on both label files, and compare them with baselines that detect nothing."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Do rescanned slices, and a model's decisions on them, match real reconstructions?"""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path

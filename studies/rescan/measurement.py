@@ -1,7 +1,5 @@
 """Fit each real pair of kernels on five positions, and test it on the other five."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean

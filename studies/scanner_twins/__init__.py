@@ -1,7 +1,5 @@
 """Transfer learning between scanner twins, against FedAvg and clustered FL (arXiv:2509.08018)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.reporting.report.figures.figure import Chart

@@ -1,7 +1,5 @@
 """Cross-validate all methods, keep the best setting of each baseline, and compare by patient."""
 
-from __future__ import annotations
-
 import csv
 import os
 from collections.abc import Mapping, Sequence

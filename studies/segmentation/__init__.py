@@ -1,7 +1,5 @@
 """Segmentation with a pretrained encoder, against local, pooled and untransferred training."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.reporting.report.figures.figure import Chart

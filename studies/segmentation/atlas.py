@@ -1,7 +1,5 @@
 """A baseline that sees no image: it predicts the voxels that many training masks cover."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Run the starter of `p2pftl new` and its baselines, on organs, lung tumours and breast lesions."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Two-stage federated transfer learning (arXiv:2203.12803) on lung nodules."""
 
-from __future__ import annotations
-
 from p2pftl.experiments.comparison.output.charts import VariantMeans
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.table import Table

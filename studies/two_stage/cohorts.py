@@ -1,7 +1,5 @@
 """Cut the images of both stages, and divide the patients among stage 1, stage 2 and the test."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path

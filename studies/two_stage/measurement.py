@@ -1,7 +1,5 @@
 """Run both stages for each fold and draw of patients, and estimate what stage 1 gains."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A universal encoder that is merged from the local models of eight tasks (arXiv:2407.14719)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

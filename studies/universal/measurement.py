@@ -1,7 +1,5 @@
 """Run the members, and judge each encoder by LDA: at the members, and at sites with few labels."""
 
-from __future__ import annotations
-
 import shutil
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

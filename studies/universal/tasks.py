@@ -1,7 +1,5 @@
 """Make the images of eight tasks, and divide their patients. No patient is in two tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Whether twins with unlike networks gain from exchanging predictions on public images."""
 
-from __future__ import annotations
-
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.formatting import format_bytes
 from p2pftl.reporting.results.table import Table

@@ -1,7 +1,5 @@
 """Tune each twin's learning rate under each method, cross-validate, and compare by patient."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test `p2pftl doctor` without a GPU, and with a stand-in that works or does not."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the command line: output, exit codes, error messages and lazy imports."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

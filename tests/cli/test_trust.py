@@ -1,7 +1,5 @@
 """A stranger's scenario, model or run folder runs no code without the user's consent."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

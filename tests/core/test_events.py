@@ -1,7 +1,5 @@
 """Test the canonical encoding of events, and the errors of decoding."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Any, get_type_hints

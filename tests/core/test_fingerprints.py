@@ -1,7 +1,5 @@
 """Test that a fingerprint tells objects apart by their behaviour, and by nothing else."""
 
-from __future__ import annotations
-
 import sys
 from types import ModuleType
 from typing import Any

@@ -1,7 +1,5 @@
 """Test that metrics are shown, ranked and compared according to their declarations."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test gathering and scattering of a model's flat parameter vector."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Test the AUROC of a noisy histogram of scores, and its confidence interval."""
 
-from __future__ import annotations
-
 from statistics import NormalDist
 
 import numpy as np

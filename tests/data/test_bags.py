@@ -1,7 +1,5 @@
 """Test which images share a label, and the pooling of outputs over them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

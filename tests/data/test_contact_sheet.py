@@ -1,7 +1,5 @@
 """The contact sheet shows each class or structure, and only its owner can read it."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

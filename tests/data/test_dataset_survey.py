@@ -1,7 +1,5 @@
 """Every item of a user's dataset is read and hashed before a run."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Cross-validation tests each patient once, and keeps the sites as they are."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import networkx as nx

@@ -1,7 +1,5 @@
 """`data.labelled_patients` makes a site small, and tests it on all its other patients."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path

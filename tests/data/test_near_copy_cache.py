@@ -1,7 +1,5 @@
 """A large data set is searched for near copies only once."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Every part of a site has that site's own class mix."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

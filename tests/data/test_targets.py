@@ -1,7 +1,5 @@
 """Multi-label and regression targets, from tables and from synthetic CT."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

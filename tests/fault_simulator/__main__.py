@@ -1,7 +1,5 @@
 """Run the fault simulator: `make simulate SEEDS=1000`, `make simulate SEED=417`."""
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

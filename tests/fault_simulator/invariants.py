@@ -1,7 +1,5 @@
 """Invariants of the events of any simulated run."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator

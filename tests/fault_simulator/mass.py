@@ -1,7 +1,5 @@
 """Adds up the push-sum mass of a whole run: of its twins, and of all messages on their way."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Watches what twins accept and merge, and checks every merge as it happens."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

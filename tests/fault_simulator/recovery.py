@@ -7,8 +7,6 @@ Each scenario runs with a task whose parameters count the rounds of training in 
    deadline either.
 """
 
-from __future__ import annotations
-
 import math
 import tempfile
 from collections.abc import Iterator

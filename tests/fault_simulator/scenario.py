@@ -1,7 +1,5 @@
 """Draws a random small scenario, with its faults, from a seed."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

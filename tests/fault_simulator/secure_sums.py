@@ -1,7 +1,5 @@
 """Attacks the secure sum: checks every masked value when it is made, and every total when taken."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Runs a drawn scenario in virtual time, and checks what must hold in any run."""
 
-from __future__ import annotations
-
 import math
 import tempfile
 import traceback

@@ -1,7 +1,5 @@
 """Executor with simulated processes, which work, send and die at random moments."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A task that takes microseconds: each twin estimates the mean of its own goal."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property

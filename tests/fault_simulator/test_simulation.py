@@ -3,8 +3,6 @@
 `make simulate` checks thousands of further seeds.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Checks every mean that a twin takes from a spanning tree, when it takes it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from itertools import product

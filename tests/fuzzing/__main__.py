@@ -1,7 +1,5 @@
 """Run the fuzzer: `python -m tests.fuzzing`, 1,000,000 mutated and 100,000 forged messages."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Runs the random scenarios of the simulator with one participant that sends bad messages, too."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections import Counter

@@ -1,7 +1,5 @@
 """Mutations of a message by an attacker or a broken link."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

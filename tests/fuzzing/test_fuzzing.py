@@ -3,8 +3,6 @@
 `python -m tests.fuzzing` sends five times as many.
 """
 
-from __future__ import annotations
-
 import math
 
 import pytest

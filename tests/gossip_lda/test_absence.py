@@ -1,7 +1,5 @@
 """The closed-form head while twins or the server are absent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

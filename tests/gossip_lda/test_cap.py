@@ -1,7 +1,5 @@
 """Test and attack the rule that no site weighs more than all others together."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Attack the signed flags that show whose patients are in a secure sum."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Attack what gossip LDA sends: peer weights, and differences between labels or versions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

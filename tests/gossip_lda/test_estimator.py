@@ -1,7 +1,5 @@
 """Take sites from their embeddings to their heads, without a twin or a network."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pftl.data.cohort import Cohort

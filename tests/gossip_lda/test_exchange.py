@@ -1,7 +1,5 @@
 """Test gossip LDA on twins whose images are their own embeddings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

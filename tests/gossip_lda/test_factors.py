@@ -1,7 +1,5 @@
 """Test the factor in which a site's statistics are kept and sent."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Attack a site's head with records that pass all checks and get a full peer weight."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A twin of gossip LDA ends with the head that serves its own patients."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the choice of key slices, and attack the privacy of what is released of them."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Test key slices for several labels, and attack what they reveal."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

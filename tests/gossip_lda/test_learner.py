@@ -1,7 +1,5 @@
 """Test the closed-form head (LDA) and its additive class statistics."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

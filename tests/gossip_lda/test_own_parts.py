@@ -1,7 +1,5 @@
 """A site's head is a common part plus its own part, so that large peers cannot outvote it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

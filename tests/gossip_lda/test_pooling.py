@@ -1,7 +1,5 @@
 """Test how gossip LDA chooses between the mean over a study and its key slices."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

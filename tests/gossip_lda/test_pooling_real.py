@@ -3,8 +3,6 @@
 The reference rules are plain NumPy on the pooled studies. Each picture is embedded once.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import re

@@ -1,7 +1,5 @@
 """Test the checks that refuse an impossible total of noisy class statistics."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Test and attack the secure sum of the public model's scores on test patients."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Under privacy, a site weighs the shared head by the evidence of its own patients."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

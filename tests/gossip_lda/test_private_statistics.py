@@ -1,7 +1,5 @@
 """Test the release of private class statistics against theory, and attack it."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

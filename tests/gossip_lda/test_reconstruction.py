@@ -5,8 +5,6 @@ difference of neighbouring ramps is a peak, so their products with the pixels ho
 images of one brightness: often a single image.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Test gossip LDA with a secure sum, with differential privacy, and with both."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial

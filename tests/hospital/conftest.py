@@ -1,7 +1,5 @@
 """Fixtures for the tests of live mode."""
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import subprocess

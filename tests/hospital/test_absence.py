@@ -1,7 +1,5 @@
 """Live federations in which a site stops its node, and starts it again later."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

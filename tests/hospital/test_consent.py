@@ -1,7 +1,5 @@
 """Nothing of a federation runs at a site before its file, its limits and consent were checked."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import stat

@@ -1,7 +1,5 @@
 """Test continual learning: when training cycles start, and incompatible settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A member's false status keeps no node busy, and honest twins still get their cycles."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

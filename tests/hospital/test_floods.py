@@ -1,7 +1,5 @@
 """Silent connections and slow requests neither end a node nor shut out its members."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc

@@ -4,8 +4,6 @@ formats/ holds a description of each version. After raising a version in `member
 run this file once to write the new description. Never edit that of a released version.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import fields

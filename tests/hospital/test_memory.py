@@ -1,7 +1,5 @@
 """Test that the memory of a node does not grow with its past events."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Nodes give the simulator's models bit for bit, whatever their clocks and training times."""
 
-from __future__ import annotations
-
 import errno
 import json
 import threading

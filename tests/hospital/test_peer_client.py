@@ -1,7 +1,5 @@
 """The client resumes broken transfers, and uses the next inbox when one is gone."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import replace

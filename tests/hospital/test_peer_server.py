@@ -1,7 +1,5 @@
 """The gateway serves members only, keeps its limits, and survives whatever a member sends."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """A dishonest relay can drop what it carries, and do nothing else to the sites that use it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Live sites merge by a robust rule wherever the user and the protocol leave that choice."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Whole live runs from the command line: a rehearsal, and sites in processes of their own."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

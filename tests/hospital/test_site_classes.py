@@ -1,7 +1,5 @@
 """Declared classes of a site that sees only its own data."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from dataclasses import replace

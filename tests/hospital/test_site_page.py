@@ -1,7 +1,5 @@
 """The page of a site, and the counts behind it."""
 
-from __future__ import annotations
-
 import errno
 import re
 import shutil

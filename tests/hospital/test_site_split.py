@@ -1,7 +1,5 @@
 """The split of a site that sees only its own data, as these data change."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Fixtures for tests on several hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

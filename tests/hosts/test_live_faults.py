@@ -1,7 +1,5 @@
 """Live mode when processes die, links fail, a disk fills up or a backup is restored."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Live mode behind firewalls, and with members that come and go."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import time

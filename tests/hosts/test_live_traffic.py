@@ -1,7 +1,5 @@
 """Test that live traffic leaks no patient data, and that interrupted transfers resume."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Test the virtual hosts (Linux namespaces) that the multi-host tests run on."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable

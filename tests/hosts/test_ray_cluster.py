@@ -1,7 +1,5 @@
 """The commands of docs/how-to/cluster.md, on hosts that share one folder and no home."""
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

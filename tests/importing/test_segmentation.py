@@ -1,7 +1,5 @@
 """Test the settings that a starter derives from masks, and the warnings about hidden structures."""
 
-from __future__ import annotations
-
 import errno
 import math
 import shutil

@@ -1,7 +1,5 @@
 """Test how a segmentation starter spends its time, and which augmentation it chooses."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

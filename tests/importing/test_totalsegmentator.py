@@ -1,7 +1,5 @@
 """A folder of the TotalSegmentator data set is imported as it is downloaded."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test random shifts and flips."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

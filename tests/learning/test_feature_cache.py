@@ -1,7 +1,5 @@
 """Test that cached and recomputed features give the same bytes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

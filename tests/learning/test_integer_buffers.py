@@ -1,7 +1,5 @@
 """Test that a twin keeps and saves the integer buffers that training changes."""
 
-from __future__ import annotations
-
 import inspect
 from pathlib import Path
 

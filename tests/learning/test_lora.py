@@ -1,7 +1,5 @@
 """Test LoRA on pretrained, built-in and other networks."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Test optimizers by name, the learning rate schedule and gradient clipping against PyTorch."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the cache that lets identical models be tested once."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from time import sleep

@@ -1,7 +1,5 @@
 """Test the ridge on sums, its held-out scores, the peer weights and the record checks."""
 
-from __future__ import annotations
-
 import tracemalloc
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Test aggregator state across merges, crashes and changes of the shared parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each then equals its publication.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

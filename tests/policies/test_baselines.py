@@ -1,7 +1,5 @@
 """The baselines equal plain PyTorch loops that are written from their papers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test every registered codec: round trip within its stated error, wrong lengths refused."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

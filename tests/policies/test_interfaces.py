@@ -1,7 +1,5 @@
 """The public interfaces of the policies."""
 
-from __future__ import annotations
-
 import doctest
 import re
 import runpy

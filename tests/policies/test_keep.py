@@ -1,7 +1,5 @@
 """Aggregators that do not average with the own model."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pftl.policies.aggregators import KeepOwn

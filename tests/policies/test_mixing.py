@@ -1,7 +1,5 @@
 """Test the properties of mixing matrices on random graphs (Xiao, Boyd, Lall 2005)."""
 
-from __future__ import annotations
-
 import math
 
 import networkx as nx

@@ -1,7 +1,5 @@
 """Edges and outages are read from files, whose errors name the line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

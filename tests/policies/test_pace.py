@@ -1,7 +1,5 @@
 """Test every registered pace: deadlines, and no greater weight for an older update."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

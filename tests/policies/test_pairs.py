@@ -1,7 +1,5 @@
 """Pairs are disjoint, exactly as many as asked for, and all twins draw the same ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pftl.policies.partners import DisjointPairs

@@ -1,7 +1,5 @@
 """Test peer selection: seeded choices among neighbours, with the promised degrees."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Without a robust rule, the update filter does not change a method's result."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

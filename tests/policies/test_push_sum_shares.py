@@ -1,7 +1,5 @@
 """Push-sum weighs equal twins equally, or predicts their shares."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test the Byzantine-robust rules: their definitions and their robustness."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

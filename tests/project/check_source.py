@@ -1,7 +1,5 @@
 """Check the rules for the package that ruff and import-linter do not have; run by `make check`."""
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

@@ -1,7 +1,5 @@
 """The benchmarks measure what they say. Nothing here is timed."""
 
-from __future__ import annotations
-
 import pkgutil
 import runpy
 import sys

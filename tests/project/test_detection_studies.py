@@ -1,7 +1,5 @@
 """The detection studies: their data, their scenarios and their statistics."""
 
-from __future__ import annotations
-
 import csv
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the documentation site, and the wheel and sdist installed outside the checkout."""
 
-from __future__ import annotations
-
 import csv
 import os
 import re

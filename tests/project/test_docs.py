@@ -1,7 +1,5 @@
 """The documentation is true: its commands run, its YAML is valid, its links lead somewhere."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib

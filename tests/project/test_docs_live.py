@@ -1,7 +1,5 @@
 """The commands of the pages on live mode, with three sites on this machine."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The study of faults: its patients, its measures, and what its page concludes."""
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 from statistics import median

@@ -1,7 +1,5 @@
 """The refactoring guard notices changed results and ignores what varies between equal runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The core imports no heavy library, and the source checks of `make check` can fail."""
 
-from __future__ import annotations
-
 import pkgutil
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Test which build of PyTorch the Makefile installs, with real uv and pip and local indexes."""
 
-from __future__ import annotations
-
 import io
 import os
 import ssl

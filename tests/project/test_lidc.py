@@ -1,7 +1,5 @@
 """`python -m studies.lidc` builds what docs/how-to/lidc.md says."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Imitate Python on macOS and Windows, which lack some names. This proves nothing about either."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

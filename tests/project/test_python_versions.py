@@ -1,7 +1,5 @@
 """The Makefile refuses a Python that cannot install p2pftl, before it installs anything."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The plain installation suffices for a simulation, and the lower bounds are the tested ones."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig

@@ -1,7 +1,5 @@
 """Every shipped scenario is valid, and every one whose data are here compiles."""
 
-from __future__ import annotations
-
 import math
 import re
 import shutil

@@ -1,7 +1,5 @@
 """examples/optuna_search.py chooses by validation scores, and continues after Ctrl-C."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """examples/slurm.sh, with stand-ins for the commands of Slurm."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

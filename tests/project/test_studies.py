@@ -1,7 +1,5 @@
 """The pages of the studies show their results files, and their commands run."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

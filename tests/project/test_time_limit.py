@@ -1,7 +1,5 @@
 """A stuck test fails with the place where it waited, and the other tests go on."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The study of two-stage transfer keeps its patients apart, and reaches what its page says."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

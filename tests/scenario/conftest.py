@@ -1,7 +1,5 @@
 """A small valid scenario that every test changes in one place."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

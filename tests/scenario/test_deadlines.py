@@ -1,7 +1,5 @@
 """Default deadlines drop no twin, and missed rounds are predicted and counted."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test the requirements of tree aggregation and drift correction, and the correction itself."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

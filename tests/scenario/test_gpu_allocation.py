@@ -1,7 +1,5 @@
 """Test how GPUs are found, and how many processes each of them gets."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Any

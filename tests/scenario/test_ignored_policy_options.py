@@ -3,8 +3,6 @@
 The options come from the registered policies. A new option needs a value in `OPTIONS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The keys come from the schema. A new key needs a value in `CHANGES`, or a place in `EXEMPT`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test scenario loading: each invalid scenario gets an error code, a location and a hint."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that a method's name selects the same scenario in every command and in Python."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

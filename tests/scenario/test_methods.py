@@ -1,7 +1,5 @@
 """Named methods set their keys, refuse those of other methods, and can replace each other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

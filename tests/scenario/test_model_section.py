@@ -1,7 +1,5 @@
 """Test `model.use` with built-in models, local Python files and installed packages."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import re

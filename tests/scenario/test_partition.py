@@ -1,7 +1,5 @@
 """A partition can be kept across seeds, exported, and read back."""
 
-from __future__ import annotations
-
 import csv
 import re
 import shutil

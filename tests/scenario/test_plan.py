@@ -3,8 +3,6 @@
 What scanners and membership do to a run.
 """
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Test custom policy classes in local files: loading, validation, pinning and pickling."""
 
-from __future__ import annotations
-
 import pickle
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Test how a scenario names a pretrained model, fetches it and pins it."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A private simulation assigns each patient alone, and its comparisons stay paired."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path

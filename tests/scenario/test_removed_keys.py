@@ -1,7 +1,5 @@
 """Test that a removed scenario key is ignored only where that changes nothing."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

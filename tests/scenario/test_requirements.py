@@ -1,7 +1,5 @@
 """A user's policy declares what it requires, and is checked as a built-in one is."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

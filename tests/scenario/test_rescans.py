@@ -1,7 +1,5 @@
 """Every scanner setting and incident acts on the images, is refused, or gets a note."""
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import replace
 

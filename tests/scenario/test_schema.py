@@ -1,7 +1,5 @@
 """Test the JSON schema, the starter scenario and plugin policies."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path

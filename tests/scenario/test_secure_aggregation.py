@@ -1,7 +1,5 @@
 """Secure aggregation in a scenario: refusals, and the counts of a run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """Test that a serialised scenario loads back unchanged."""
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import replace
 from pathlib import Path

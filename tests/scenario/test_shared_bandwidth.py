@@ -1,7 +1,5 @@
 """Whole runs respect uplinks, and the plan and its deadlines allow for the queues."""
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 from typing import Any

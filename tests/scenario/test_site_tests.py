@@ -1,7 +1,5 @@
 """Test the three test sets: pooled, per-site and held-out site."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

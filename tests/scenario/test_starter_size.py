@@ -1,7 +1,5 @@
 """The starter scenario enlarges small pictures only to 112 pixels."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Test validation of the early stopping section, `stop`."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pftl.core.errors import DataError

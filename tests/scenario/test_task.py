@@ -1,7 +1,5 @@
 """Test the `task` key and the settings that conflict with it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

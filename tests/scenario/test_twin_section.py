@@ -1,7 +1,5 @@
 """Test `twins.NAME.training` and `twins.NAME.model` in scenarios and plans."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A method without partners builds no graph."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that saved states are atomic, validated, and restore a participant exactly."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """Test that CPU slots limit concurrency across processes and survive a dead holder."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Test that the local executor's results do not depend on the order of execution."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test the incremental lookahead against Dijkstra's algorithm."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from typing import Any

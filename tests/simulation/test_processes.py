@@ -1,7 +1,5 @@
 """Test finding and ending child processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

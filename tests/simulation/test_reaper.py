@@ -1,7 +1,5 @@
 """Test that a killed run leaves no processes or temporary files."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

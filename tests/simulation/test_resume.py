@@ -1,7 +1,5 @@
 """Test that a simulation resumed from a checkpoint equals an uninterrupted one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the scheduler: causality, event order, interruption and crash recovery."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections import Counter

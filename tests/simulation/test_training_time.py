@@ -1,7 +1,5 @@
 """Virtual time charges a frozen backbone once for each image, under every method."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
 from typing import Any

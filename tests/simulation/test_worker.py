@@ -1,7 +1,5 @@
 """Test that a worker reports local training when it starts and may compute it later."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace

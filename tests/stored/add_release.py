@@ -6,8 +6,6 @@ The release is taken from git, and runs in this environment without Ray. It work
 so that the files hold no path of this machine. Never replace the archive of a release.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Write the made-up images, tables and scenarios that each release is given."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

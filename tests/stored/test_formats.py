@@ -5,8 +5,6 @@ p2pftl/core/formats, run this file once to write the new description. A descript
 and written again only while no release has its number.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import lzma

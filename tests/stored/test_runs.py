@@ -1,7 +1,5 @@
 """Runs, models and comparisons that released versions wrote open whole, and can be continued."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """A site that a released version ran keeps its studies, models, withdrawals and spent epsilon."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import closing

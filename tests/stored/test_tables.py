@@ -1,7 +1,5 @@
 """Tables and COCO files that released versions have imported keep their cases and decisions."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections import Counter

@@ -1,7 +1,5 @@
 """Helpers for tests of Ray actors."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Plant marked patient data, and search output for leaks of it."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Iterator

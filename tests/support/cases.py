@@ -1,7 +1,5 @@
 """Split the cases of a test between `make test` and `make test-all`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import product
 from typing import Any

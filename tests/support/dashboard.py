@@ -1,7 +1,5 @@
 """Use the Ray dashboard in Chromium, knowing only the line that a run prints."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

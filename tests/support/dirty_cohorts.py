@@ -1,7 +1,5 @@
 """Write cohorts with the faults of real exports, in each layout that privacy accepts."""
 
-from __future__ import annotations
-
 import csv
 import json
 from collections.abc import Iterator, Sequence

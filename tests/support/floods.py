@@ -1,7 +1,5 @@
 """Many connections that say little or nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

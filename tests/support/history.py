@@ -1,7 +1,5 @@
 """Check the invariants of a run's events (docs/security.md)."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 
 from p2pftl.core import events

@@ -1,7 +1,5 @@
 """Pretrained models for tests: real ones from the hub, and tiny ones that are made here."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A stand-in for the command nvidia-smi."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

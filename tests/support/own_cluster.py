@@ -1,7 +1,5 @@
 """Start a Ray cluster as a user would, in another process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A small scenario whose labels can only be memorised, for tests of privacy and its audit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

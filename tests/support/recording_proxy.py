@@ -3,8 +3,6 @@
 python -m tests.support.recording_proxy RECORD COMMAND...
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Helpers that execute `p2pftl run` in this process or in a monitored subprocess."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Find out whether a setting changes a run, or is named in a note."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import fields
 from pathlib import Path

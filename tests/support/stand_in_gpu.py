@@ -8,8 +8,6 @@ It shows nothing of CUDA's kernels: their rounding, memory, speed, and autocast.
 one thread, and checks no devices within a backward pass.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

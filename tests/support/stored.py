@@ -1,7 +1,5 @@
 """Unpack the files that released versions wrote; see tests/stored/add_release.py."""
 
-from __future__ import annotations
-
 import os
 import re
 import tarfile

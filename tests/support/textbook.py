@@ -4,8 +4,6 @@ A reference loop shares only its inputs with p2pftl: the initial weights, each t
 the order of its batches. The twins differ in size, and all other settings are the defaults.
 """
 
-from __future__ import annotations
-
 import inspect
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence

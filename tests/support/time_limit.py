@@ -5,8 +5,6 @@ whose timer a run with a time limit takes. Its thread ends the whole process, so
 only report that a worker has crashed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import os

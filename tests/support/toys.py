@@ -1,7 +1,5 @@
 """Toy tasks and runs whose correct results are known."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """A toy task whose parameters show whose training is in whose model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

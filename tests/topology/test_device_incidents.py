@@ -1,7 +1,5 @@
 """Scanner incidents: descriptions, time units and support by the simulator."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import MISSING, fields
 from typing import Any

@@ -1,7 +1,5 @@
 """A scenario can call the generators of networkx, and nothing else."""
 
-from __future__ import annotations
-
 import resource
 from typing import Any
 

@@ -1,7 +1,5 @@
 """GraphML topologies: attributes are used, and faults are refused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import networkx as nx

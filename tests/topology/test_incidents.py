@@ -1,7 +1,5 @@
 """Incidents: descriptions, and rejection of contradictory ones."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the positions of twins in pictures."""
 
-from __future__ import annotations
-
 import math
 from itertools import combinations
 from statistics import mean

@@ -1,7 +1,5 @@
 """Incidents that are placed by round hit exactly those rounds."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The network simulation is deterministic and respects its minimum delays."""
 
-from __future__ import annotations
-
 import math
 import pickle
 

@@ -1,7 +1,5 @@
 """Graph properties of every built-in topology."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from dataclasses import replace

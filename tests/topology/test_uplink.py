@@ -1,7 +1,5 @@
 """Messages queue for their link and for the uplink of their sender."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

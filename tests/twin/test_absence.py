@@ -1,7 +1,5 @@
 """Every method treats absent, returning and slow twins by the same rule."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from pathlib import Path

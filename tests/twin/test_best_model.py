@@ -1,7 +1,5 @@
 """A twin keeps the model that was the best on its own validation studies."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path

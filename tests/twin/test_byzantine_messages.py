@@ -1,7 +1,5 @@
 """Test Byzantine participants that send false claims in correctly signed messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

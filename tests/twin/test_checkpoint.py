@@ -1,7 +1,5 @@
 """Test that a model stored as a difference from the initial one is exact and small."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A server samples a share of the twins in each round."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Any

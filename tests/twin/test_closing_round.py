@@ -1,7 +1,5 @@
 """Asynchronous twins hear their slow partners in the last round."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test the cloud: aggregation, deadlines, and runs that continue without it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

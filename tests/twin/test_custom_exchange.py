@@ -1,7 +1,5 @@
 """An exchange that knows nothing of absence inherits the rule for absent twins."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A twin whose training diverged is in no mean, and takes the model of the others."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

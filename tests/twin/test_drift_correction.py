@@ -1,7 +1,5 @@
 """Test the drift correction on twins whose best common model is known, and in local training."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Test local fine-tuning of the last merged model in the final rounds."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

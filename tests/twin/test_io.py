@@ -1,7 +1,5 @@
 """Drive twins and cloud as a live node does: with their own clocks, and late or wrong receipts."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory

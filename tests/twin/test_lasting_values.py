@@ -1,7 +1,5 @@
 """Lost messages leave no error in the cloud's mean over all twins."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

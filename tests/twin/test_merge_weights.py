@@ -1,7 +1,5 @@
 """The weights of a merge equal the values that follow by hand from the rules."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """No message travels against a one-way edge, whatever the method."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

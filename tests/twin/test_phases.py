@@ -1,7 +1,5 @@
 """Test that a twin changes its phase as the table at the top of `twin.py` says."""
 
-from __future__ import annotations
-
 import re
 from itertools import product
 

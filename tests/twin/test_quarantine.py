@@ -1,7 +1,5 @@
 """Test that simulated and live twins follow the same rules of quarantine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass

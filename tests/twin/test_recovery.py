@@ -1,7 +1,5 @@
 """After the last fault, the twins return to their pace and have the current model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test how a scanner's state affects learning: quarantine, withdrawn images, shared status."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

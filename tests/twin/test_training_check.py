@@ -1,7 +1,5 @@
 """One faulty twin does not spoil the others unnoticed, and honest twins are never refused."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test whole gossip runs against theory, and under network and process faults."""
 
-from __future__ import annotations
-
 import math
 import tempfile
 from collections.abc import Mapping, Sequence

@@ -6,8 +6,6 @@ hold no wall-clock time, so the digest of the stream identifies the run.
 May import `plugins`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from typing import Any

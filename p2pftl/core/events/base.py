@@ -1,7 +1,5 @@
 """Base classes of events and event sinks."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager

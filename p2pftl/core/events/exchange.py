@@ -1,7 +1,5 @@
 """Events of messages and merges."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Events of a twin's training and evaluation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Events of the run as a whole, of its incidents and of its processes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal

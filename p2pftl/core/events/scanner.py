@@ -1,7 +1,5 @@
 """Events of a twin's scanner and its studies."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

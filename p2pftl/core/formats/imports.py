@@ -8,8 +8,6 @@ Only the sources can show what was stated. So the step of the record marks a tab
 conversion, a run refuses that table, and `p2pftl import` calls `convert_rows`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The formats of the files in the folders of runs and comparisons."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The format of scenario files, whose key `version` states it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from copy import deepcopy
 from typing import Any, NamedTuple, NoReturn

@@ -4,8 +4,6 @@ What the members of a federation must share has a number of its own, which canno
 because it is signed; see `hospital/membership/records.py`.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Number a stored format, convert its older contents, and refuse newer ones."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager

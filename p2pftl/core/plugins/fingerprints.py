@@ -12,8 +12,6 @@ Data are not read: a large array or container counts by its size. A callable wit
 `fingerprint` counts by that string alone. Nothing is pickled or copied.
 """
 
-from __future__ import annotations
-
 import dis
 import hashlib
 import inspect

@@ -6,8 +6,6 @@ and never from the disk. So it runs no code on the command line or at a live sit
 holds the objects themselves, and Ray serialises them with it. Files hold only the reference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

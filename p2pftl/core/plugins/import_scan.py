@@ -1,7 +1,5 @@
 """Find the user's modules that some code imports, also inside functions, without running it."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Iterable, Iterator, Sequence

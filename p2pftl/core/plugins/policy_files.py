@@ -7,8 +7,6 @@ A file with functions or a network also keeps its *origin*, the place where the 
 runs as if it were there, even from a run's copy, so it finds the modules and data beside it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import inspect

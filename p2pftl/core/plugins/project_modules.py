@@ -1,7 +1,5 @@
 """Let a file that a scenario names import the other modules of its project, and track them."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

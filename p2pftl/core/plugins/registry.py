@@ -6,8 +6,6 @@ the entry-point group `p2pftl.aggregator`, with the other keys as arguments. Pol
 packages are found in the same way.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module

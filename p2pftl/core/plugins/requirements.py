@@ -4,8 +4,6 @@ The core checks `requires` and `find_conflicts` of every `Component`. It never c
 name, so a user's policy gets the same checks as a built-in one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple

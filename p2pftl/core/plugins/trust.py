@@ -9,8 +9,6 @@ The user consents with `--trust`, and a site with `limits.code`. Consent is neve
 input, whose author could forge it. It lasts for a `with grant_trust()` block.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Report an exception from a user's function as one error, with the user's file and line."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Write files atomically, and create private folders."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterable

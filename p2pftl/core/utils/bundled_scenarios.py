@@ -1,7 +1,5 @@
 """Find the example scenarios that are installed with p2pftl, such as `quickstart`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Locate and create p2pftl's cache folder."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ This is for tables of results. Tables that p2pftl takes as input, such as those 
 the split, keep each cell as it was given.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import re

@@ -5,8 +5,6 @@ that is open for reading. It does not pass the lock of a folder on to other mach
 details" in https://man7.org/linux/man-pages/man2/flock.2.html.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Let other processes import the same modules as this one, and none of the working folder."""
 
-from __future__ import annotations
-
 import os
 import sys
 

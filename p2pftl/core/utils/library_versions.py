@@ -5,8 +5,6 @@ the lower bound in pyproject.toml passes it. `make test-oldest` runs the branche
 Libraries are imported within the functions, because the command line starts without torch.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Write the log of a run, a comparison or a site to a file in its folder."""
 
-from __future__ import annotations
-
 import logging
 import os
 import platform

@@ -4,8 +4,6 @@ Modules log to `logging.getLogger(__name__)`, and to `notices` what the user mus
 value or the name of a data file, or the message of a foreign exception: they can identify patients.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

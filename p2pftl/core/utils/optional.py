@@ -4,8 +4,6 @@ p2pftl is not on PyPI, so the commands name the packages themselves and not `p2p
 A feature asks only for its own packages, so a user need not install a whole extra.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib.util import find_spec
 

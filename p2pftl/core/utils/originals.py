@@ -1,7 +1,5 @@
 """Keep a file of an older format before it is rewritten in the current one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.core.utils.atomic_write import write_atomically

@@ -1,7 +1,5 @@
 """Look up a path without mistaking an error for a missing file."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

@@ -5,8 +5,6 @@ Displays poll `list_progress` from their own threads. Progress is therefore neve
 and cannot change its digest. Titles are printed, so they must not name patients or their files.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Save and restore the global random number generators, which belong to the user's code."""
 
-from __future__ import annotations
-
 import random  # noqa: TID251 (the user's code draws from it)
 import sys
 from collections.abc import Iterator

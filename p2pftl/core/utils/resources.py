@@ -1,7 +1,5 @@
 """Measure the processor cores, the memory and the GPUs that this process may use."""
 
-from __future__ import annotations
-
 import gc
 import math
 import os

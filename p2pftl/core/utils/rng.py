@@ -3,8 +3,6 @@
 Each draw has a key of its own, so a new twin or message never changes the draws of others.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 

@@ -5,8 +5,6 @@ Format: magic, CRC-32 of everything after it (u32), schema (u8), length of the h
 the same memory.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Hashable, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Names and texts of files, scanners and foreign run folders may hold some. A term
 them: move the cursor, hide text, change its order. They are shown as \x1b instead.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

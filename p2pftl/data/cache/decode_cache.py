@@ -8,8 +8,6 @@ a later run lists its samples from them without opening the source files. An ent
 when a source file, the source code of `p2pftl.data` or the version of an imaging library changes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os

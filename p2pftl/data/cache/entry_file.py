@@ -4,8 +4,6 @@ The file holds the length of the header (u32), the header (from `pack_state`, wi
 the arrays. Each array starts at a multiple of ALIGNMENT. The header holds the CRC-32 of each array.
 """
 
-from __future__ import annotations
-
 import math
 import mmap
 import os

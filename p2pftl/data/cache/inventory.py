@@ -1,7 +1,5 @@
 """List and delete the contents of the cache."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

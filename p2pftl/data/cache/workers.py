@@ -5,8 +5,6 @@ run the user's script again in each process. Their processes also outlive a pare
 The workers of this module exit when their socket is closed.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

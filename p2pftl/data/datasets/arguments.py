@@ -1,7 +1,5 @@
 """A dataset together with the facts that its items do not state, and a loader's settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """List the items of a user's datasets as the samples that a split divides."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

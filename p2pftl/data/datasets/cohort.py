@@ -1,7 +1,5 @@
 """A twin's items of the user's datasets, which are read when they are used."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace

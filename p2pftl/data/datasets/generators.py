@@ -5,8 +5,6 @@ MONAI and Albumentations keep a generator in each transform. Those are found by 
 attributes of the dataset, so no library needs to be known here.
 """
 
-from __future__ import annotations
-
 import random  # noqa: TID251 (the user's code draws from it)
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping

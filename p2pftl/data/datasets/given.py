@@ -3,8 +3,6 @@
 Every Ray actor imports this module to load them, so it must not import the API or the reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from p2pftl.core.utils.progress import track_items

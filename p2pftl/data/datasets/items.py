@@ -1,7 +1,5 @@
 """Interpret and hash the items of a user's dataset."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Decide which items of a user's datasets belong to the same patient."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

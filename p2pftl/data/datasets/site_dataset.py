@@ -1,7 +1,5 @@
 """Bring the forms in which users give datasets into one, and read every item once to check it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from dataclasses import astuple, dataclass, fields

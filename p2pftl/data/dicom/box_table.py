@@ -1,7 +1,5 @@
 """Read the boxes of DICOM slices from a CSV table with one line for each box."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Cached decoders for the signature, headers and pixels of DICOM files."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A derived object copies only the elements that attach it to the source's study a
 images. Real headers often lack required elements or have invalid values, which are repaired here.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import unicodedata

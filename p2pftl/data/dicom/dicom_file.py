@@ -1,7 +1,5 @@
 """Open any DICOM file and read its header with pydicom, enforcing size limits."""
 
-from __future__ import annotations
-
 import io
 import struct
 import zlib

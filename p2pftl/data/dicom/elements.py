@@ -4,8 +4,6 @@ pydicom's own conversions put header text, which can identify a patient, into ex
 warnings. Here pydicom only opens sequences and decodes character sets, with its output silenced.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import struct

@@ -1,7 +1,5 @@
 """Distinguish CT slices from the other files that a scanner or PACS writes."""
 
-from __future__ import annotations
-
 import re
 from typing import Literal
 

@@ -3,8 +3,6 @@
 Each step returns the slices that pass, and records why the others were skipped.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set

@@ -1,7 +1,5 @@
 """Copy the PatientID, its issuer and the institution from DICOM headers into a table."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

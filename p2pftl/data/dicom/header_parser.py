@@ -1,7 +1,5 @@
 """Parse and validate the DICOM header of one CT slice."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import NoReturn

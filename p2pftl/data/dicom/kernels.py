@@ -1,7 +1,5 @@
 """Map DICOM manufacturer and reconstruction kernel names to a fixed vocabulary."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Literal

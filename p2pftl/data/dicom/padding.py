@@ -1,7 +1,5 @@
 """Find the pixels of a CT image that hold no measurement, whether or not its header marks them."""
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 from scipy import ndimage

@@ -8,8 +8,6 @@ A split must keep each patient's images together, so every slice needs a patient
   tells the user how to state that they are different people.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 

@@ -1,7 +1,5 @@
 """Conversion of the stored pixels of a CT slice to Hounsfield units."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any, BinaryIO

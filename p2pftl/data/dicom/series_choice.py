@@ -1,7 +1,5 @@
 """Select among the DICOM series of a study (key `series` of a data source)."""
 
-from __future__ import annotations
-
 import math
 import operator
 import re

@@ -1,7 +1,5 @@
 """Open a DICOM file with CT slices, for reading their pixels."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Header of one CT slice."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from p2pftl.data.dicom.kernels import KernelGroup, Vendor

@@ -3,8 +3,6 @@
 A Pascal VOC file is named `UID.xml`, or `UID_FRAME.xml` for one frame of many.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Choose the test patients of one fold of a cross-validation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal

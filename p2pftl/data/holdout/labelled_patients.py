@@ -1,7 +1,5 @@
 """Simulate a small site: keep the labels of a few of its patients, and test on all the others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 

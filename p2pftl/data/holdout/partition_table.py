@@ -10,8 +10,6 @@ move. `index` is the frame or row in the file. An .npz archive counts the rows o
 from 0, so the part is appended to the file name, as in `data.npz:train`.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import os

@@ -4,8 +4,6 @@ A stratified split assigns all patients together, so that one more patient moves
 A private run therefore draws twin, part and fold from the seed and the patient's own key.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 

@@ -1,7 +1,5 @@
 """Divide the patients into shards: test, validation and training patients of each twin."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ A data source gives one key to patients who share a copy or a near copy. That is
 must not move, drop or refuse an image whose place the user has stated.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 

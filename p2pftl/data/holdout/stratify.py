@@ -13,8 +13,6 @@ scikit-learn's `StratifiedGroupKFold` does not fit here. It balances images inst
 gives no bound for a single site, and supports only fractions of the form 1/k.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Hashable, Mapping

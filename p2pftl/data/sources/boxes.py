@@ -1,7 +1,5 @@
 """Images with annotated boxes (data sources `dicom_boxes` and `coco_boxes`)."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections import Counter

@@ -16,8 +16,6 @@ row is *absent* needs an objection while that row is still there.
 The key is the unit of clipping, splitting and charging.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pftl.core import codes

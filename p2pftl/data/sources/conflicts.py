@@ -4,8 +4,6 @@ A function that drops items records its faults in a `WarningCollector`, and retu
 remain under the setting `broken: skip`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pftl.core import codes

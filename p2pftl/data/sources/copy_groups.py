@@ -1,7 +1,5 @@
 """Keep near copies together in every split, and warn where that is not possible."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Sequence

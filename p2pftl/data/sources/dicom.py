@@ -1,7 +1,5 @@
 """CT slices from folders of DICOM files (data source `dicom`)."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Give every twin its own data source, label set and test set (data source `domains`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

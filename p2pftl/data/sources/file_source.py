@@ -5,8 +5,6 @@ one item with another. With `independent_patients`, it applies them to one patie
 `by_patient`.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

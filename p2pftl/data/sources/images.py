@@ -1,7 +1,5 @@
 """Ordinary image files in class folders or listed in a table (data source `images`)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """CT volumes with one label for each series, study or patient (data source `labelled_volumes`)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial

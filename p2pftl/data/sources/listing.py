@@ -1,7 +1,5 @@
 """Build a data source's catalogue from the images or volumes that it has found."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto

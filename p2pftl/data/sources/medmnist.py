@@ -1,7 +1,5 @@
 """The public MedMNIST data sets by name (data source `medmnist`; Yang et al. 2023)."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import tempfile

@@ -1,7 +1,5 @@
 """MedMNIST-style archives (data source `npz`)."""
 
-from __future__ import annotations
-
 import math
 import zipfile
 from collections.abc import Iterator, Sequence

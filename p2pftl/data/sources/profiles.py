@@ -1,7 +1,5 @@
 """Summarise a twin's data, so that sites can be compared before training."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

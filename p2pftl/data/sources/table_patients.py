@@ -1,7 +1,5 @@
 """Decide which patient ids of a table mean the same person."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from itertools import combinations

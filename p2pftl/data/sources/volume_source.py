@@ -1,7 +1,5 @@
 """Code shared by the data sources `volumes` and `labelled_volumes`."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """CT volumes or pictures with segmentation masks (data source `volumes`)."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections import Counter

@@ -5,8 +5,6 @@ it may lack a class, its privacy ledger would keep merged patients merged for go
 its faulty files would outlive the withdrawal of a patient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ For each structure, `IN_FILE` equals `KEPT` plus the sum of all `LOSSES`. These 
 of the original volume.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Reader for the volume and the masks of one case, whatever their formats."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Mapping

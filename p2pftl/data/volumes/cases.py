@@ -1,7 +1,5 @@
 """List volumes and masks from a table."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

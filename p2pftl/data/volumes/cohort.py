@@ -1,7 +1,5 @@
 """CT volumes with masks of their structures, for segmentation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Readers for the masks of a DICOM series in RTSTRUCT and DICOM SEG files."""
 
-from __future__ import annotations
-
 import math
 import sqlite3
 from collections import defaultdict

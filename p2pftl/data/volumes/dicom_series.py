@@ -1,7 +1,5 @@
 """Reader for DICOM series as volumes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

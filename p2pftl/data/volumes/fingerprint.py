@@ -5,8 +5,6 @@ https://doi.org/10.1038/s41592-020-01008-z). Axes are in the order of the traini
 rows, columns. Lengths are in mm, or in pixels for pictures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Read a volume or a mask from a NIfTI, MetaImage or NRRD file."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

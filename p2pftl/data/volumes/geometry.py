@@ -4,8 +4,6 @@ Positions are in mm, in DICOM's LPS coordinates: towards the patient's left, bac
 affine [4, 4] converts voxel indices to positions.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

@@ -9,8 +9,6 @@ Example: 100 axial slices of 1.5 mm, with 300 x 300 pixels of 1 mm, span 150 x 3
 spacing of 3 mm the grid has 50 x 100 x 100 voxels and the same centre.
 """
 
-from __future__ import annotations
-
 import math
 import tempfile
 from dataclasses import dataclass

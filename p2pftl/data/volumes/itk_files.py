@@ -1,7 +1,5 @@
 """Read and write volumes in MetaImage (.mha, .mhd) and NRRD files, with SimpleITK."""
 
-from __future__ import annotations
-
 import math
 import mmap
 import os

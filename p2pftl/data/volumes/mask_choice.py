@@ -11,8 +11,6 @@ Example: a person draws "liver" on Monday and again on Tuesday. A program draws 
 on Wednesday. Tuesday's liver is used. The spleen is used only with `automatic_masks`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field

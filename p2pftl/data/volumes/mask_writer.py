@@ -1,7 +1,5 @@
 """Write a predicted mask in the form of the training masks, and as DICOM SEG for a series."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import os

@@ -1,7 +1,5 @@
 """Reader for volumes and masks in NIfTI files, with nibabel."""
 
-from __future__ import annotations
-
 import gzip
 import math
 from contextlib import suppress

@@ -9,8 +9,6 @@ Black is a low percentile of all values. White is a high percentile of the value
 that the amount of empty background does not matter.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import numpy as np

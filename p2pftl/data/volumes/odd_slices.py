@@ -1,7 +1,5 @@
 """Find outlier images, such as an overview, that keep a series from forming a volume."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 

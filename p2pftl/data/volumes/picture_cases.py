@@ -1,7 +1,5 @@
 """List the pictures of a segmentation data set: in a table or in .npz files."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

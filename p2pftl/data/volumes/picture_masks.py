@@ -4,8 +4,6 @@ A label is a grey value, an index of the palette, or a colour as the number 0xRR
 depends only on the file and on the labels that the scenario declares.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Read pictures and rows of .npz arrays as volumes. A picture is a volume of one slice."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Binary masks of structures, stored as one bit per voxel of their bounding box."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Guess from a volume's values whether they are HU, which NIfTI files do not record."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Reduce a volume to one image of its texture, for the search in `near_copies`."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pftl.data.near_copies import SIGNATURE_BYTES, compute_signature

@@ -1,7 +1,5 @@
 """Collect the structures in one volume's masks by matching mask names to patterns."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence

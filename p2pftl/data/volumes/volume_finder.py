@@ -1,7 +1,5 @@
 """Find the volumes among a patient's files, and warn about skipped or changed data."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Read a volume from a file or a DICOM series, and check its values and its geometry."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Leave the process of a Python caller as it was before the call."""
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import resource

@@ -1,7 +1,5 @@
 """Compare methods over several seeds from Python."""
 
-from __future__ import annotations
-
 import html
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext

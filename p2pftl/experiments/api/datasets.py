@@ -1,7 +1,5 @@
 """Turn the datasets that are passed to `run` and `compare` into the section `data`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from os import PathLike
 from typing import Any

@@ -1,7 +1,5 @@
 """Convert tensors, arrays and PIL images to the input of a trained model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 

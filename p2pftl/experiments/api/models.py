@@ -1,7 +1,5 @@
 """Load a trained model, predict with it and export it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from os import PathLike

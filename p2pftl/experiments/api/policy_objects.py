@@ -1,7 +1,5 @@
 """Convert the Python objects in the arguments of `run` and `compare` to scenario settings."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Run a scenario from Python."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace

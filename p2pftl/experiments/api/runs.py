@@ -1,7 +1,5 @@
 """Open a run, and get its curves, models and figures."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Convert the arguments of `run` and `compare` to a scenario document and its settings."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

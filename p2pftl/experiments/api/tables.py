@@ -1,7 +1,5 @@
 """Create pandas tables; pandas is an optional dependency."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -21,8 +21,6 @@ References:
     https://arxiv.org/abs/2112.03570
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Compute losses and train shadow models for the candidates of a membership attack."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import numpy as np

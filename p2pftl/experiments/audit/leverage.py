@@ -7,8 +7,6 @@ For example, if G is built from (1, 0, 0) and (0, 1, 0), both have a leverage of
 leverage of (0, 0, 1) is limited only by `RIDGE`.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pftl.learning.lda.projection import Floats

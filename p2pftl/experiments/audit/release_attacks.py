@@ -14,8 +14,6 @@ all patients but one is simulated as well.
 Releases are computed by the same learner code as in a run (see `senders`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice

@@ -5,8 +5,6 @@ are whole patients drawn at random from the same site. Test patients are not use
 from other scanners or be labelled differently, so an attack could recognise them without any leak.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Rebuild the twins of a gossip_lda run, so that an audit can recompute their releases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import cast

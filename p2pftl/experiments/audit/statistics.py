@@ -10,8 +10,6 @@ Reference: Jagielski et al. 2020, "Auditing Differentially Private Machine Learn
 https://arxiv.org/abs/2006.07709
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Add the local-only baseline and pooled training to a comparison as its bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run `p2pftl compare`: plan the runs, run the missing ones, write tables."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 The differences are taken from the scenarios that run, not from what the variants state.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 The conditions are the initial parameters, the test images, the studies and the training budget.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from dataclasses import astuple, dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """Parse the grid of a sweep, and name its points."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Build the rows of `p2pftl compare --methods`: one scenario under several named methods."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

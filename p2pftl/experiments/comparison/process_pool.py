@@ -3,8 +3,6 @@
 After an interrupt, finished runs are kept and the others can be resumed later.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ The folds of a cross-validation are in seed-N-fold-K.
 A source task is run once per seed for all variants, in DIR/source/NAME-.../seed-N.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence

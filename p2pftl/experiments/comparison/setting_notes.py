@@ -1,7 +1,5 @@
 """Say what a comparison has chosen for its variants, and which stated settings they replace."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 

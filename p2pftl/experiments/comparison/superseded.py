@@ -1,7 +1,5 @@
 """Keep aside the runs in a comparison's folder that are no longer the planned ones."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

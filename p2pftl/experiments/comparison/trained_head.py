@@ -4,8 +4,6 @@ No single choice suits all data, and a poor one would give `gossip_lda` a false 
 are replaced, never a value that the user has stated.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

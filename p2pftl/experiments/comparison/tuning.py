@@ -1,7 +1,5 @@
 """Tune each variant's hyperparameters on validation data, with equal numbers of trials."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product

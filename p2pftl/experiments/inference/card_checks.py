@@ -1,7 +1,5 @@
 """Validate the metadata of an untrusted model file."""
 
-from __future__ import annotations
-
 from pydantic import TypeAdapter, ValidationError
 
 from p2pftl.core import codes

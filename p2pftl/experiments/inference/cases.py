@@ -1,7 +1,5 @@
 """Write HTML pages that show patient images with a model's saliency maps or boxes."""
 
-from __future__ import annotations
-
 import io
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Find the covariates of new images in a table, for `predict --table`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass

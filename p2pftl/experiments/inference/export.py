@@ -1,7 +1,5 @@
 """Export a trained model to a file that runs without p2pftl, and verify it."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -9,8 +9,6 @@ For example, boxes of 6, 8 and 6 mm at the same position in three consecutive sl
 finding. It has the largest diameter, 8 mm, and the highest of the three scores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,7 +1,5 @@
 """List the pictures of a folder that a trained model is to segment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.core import codes

@@ -1,7 +1,5 @@
 """Run inference on files, with the same preprocessing as in training."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections import defaultdict

@@ -10,8 +10,6 @@ reshaped to a grid: 197 tokens are read as one class token and 14 x 14 patches.
 Reference: Selvaraju et al. 2017, "Grad-CAM", https://arxiv.org/abs/1610.02391
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import ExitStack
 from functools import partial

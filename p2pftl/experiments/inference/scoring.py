@@ -1,7 +1,5 @@
 """Score a model file on labelled data, with the same decision rule as `predict`."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Sequence

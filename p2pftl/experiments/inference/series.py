@@ -1,7 +1,5 @@
 """Pool slice predictions into one prediction per series, study, patient or folder."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean

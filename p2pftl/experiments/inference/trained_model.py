@@ -1,7 +1,5 @@
 """Load a model file and rebuild its network from the metadata."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field

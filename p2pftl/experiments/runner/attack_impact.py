@@ -1,7 +1,5 @@
 """Mark a run as degraded if attacks or a faulty twin may have affected it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

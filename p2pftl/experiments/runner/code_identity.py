@@ -7,8 +7,6 @@ The hash in a reference covers only one file, so a run also records two things a
   checked without running any code, so they also decide whether a model is in doubt.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -1,7 +1,5 @@
 """Describe the installation and the machine, and try a training step: `p2pftl doctor`."""
 
-from __future__ import annotations
-
 import math
 import platform
 from collections.abc import Generator, Iterator

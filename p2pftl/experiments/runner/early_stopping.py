@@ -1,7 +1,5 @@
 """Stop a run early when a validation metric no longer improves."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Collect decision thresholds and test predictions from the twins of a finished run."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Dispatch a run's events to its sinks; a sink that fails does not end the run."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Mark a run as degraded if model exchange failed without a scripted incident."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence, Set
 

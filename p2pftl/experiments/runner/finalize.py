@@ -1,7 +1,5 @@
 """End a run: write summary and report, and describe the result."""
 
-from __future__ import annotations
-
 import logging
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """Build model cards, the metadata on a model's architecture, classes and preprocessing."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace

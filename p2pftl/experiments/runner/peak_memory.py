@@ -1,7 +1,5 @@
 """Estimate the peak memory of a run on this machine, from that of the timing trial."""
 
-from __future__ import annotations
-
 import resource
 import sys
 

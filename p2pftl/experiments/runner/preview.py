@@ -1,7 +1,5 @@
 """Describe what a scenario would do, without training."""
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import nullcontext

@@ -8,8 +8,6 @@ One member can ruin that model with valid statistics of false data. The site the
 its own patients. The result depends on them, so it is stored outside the model's file and folder.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Rebuild the plan of a finished run, so that its images can be read again."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.core.plugins.trust import withhold_trust

@@ -1,7 +1,5 @@
 """Detect twins that skipped to a round that nobody had reached."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from p2pftl.core import events

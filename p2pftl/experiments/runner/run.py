@@ -1,7 +1,5 @@
 """Run a scenario: plan it, start the executor, and write events, models, summary and report."""
 
-from __future__ import annotations
-
 import logging
 import shlex
 import threading

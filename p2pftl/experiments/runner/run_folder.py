@@ -4,8 +4,6 @@ It is checked before anything is computed, filled once the run is planned, and r
 did not begin.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

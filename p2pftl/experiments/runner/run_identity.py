@@ -10,8 +10,6 @@ The release of p2pftl and the places of the files are no part of it. What a run 
 because it was stopped early or an earlier release began it, cannot differ.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

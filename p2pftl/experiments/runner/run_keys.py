@@ -1,7 +1,5 @@
 """Create or load the signing and encryption keys of a run, and restore them on resume."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import astuple
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run the checks of a run on a scenario whose data have not been read."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 from p2pftl.core.events import RunPlanned

@@ -1,7 +1,5 @@
 """Handle Ctrl-C, SIGTERM and SIGHUP, so that a run stops only where it is safe."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

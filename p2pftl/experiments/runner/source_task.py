@@ -1,7 +1,5 @@
 """Two-stage transfer learning: a source task, and a target that starts from its weights."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Name the twins whose own function makes no progress in the log of a run."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import threading

@@ -4,8 +4,6 @@ The trial uses the learner that a run would use, so it applies to every task. It
 discarded. This module imports torch.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Estimate the wall time of a run on this machine, by scaling up a short trial."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence, Sized

@@ -1,7 +1,5 @@
 """Convert the events of a run into learning curves, the same for every tracker."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Export a finished run to an experiment tracker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.core import codes

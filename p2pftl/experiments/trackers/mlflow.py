@@ -1,7 +1,5 @@
 """Log a run to MLflow (sink `mlflow`)."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shlex

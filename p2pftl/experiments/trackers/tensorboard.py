@@ -1,7 +1,5 @@
 """Log a run to TensorBoard (sink `tensorboard`)."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from collections.abc import Iterator, Sequence

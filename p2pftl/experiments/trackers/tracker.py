@@ -1,7 +1,5 @@
 """Base class of the experiment trackers."""
 
-from __future__ import annotations
-
 import re
 import time
 from abc import abstractmethod

@@ -1,7 +1,5 @@
 """Log a run to Weights & Biases (sink `wandb`)."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

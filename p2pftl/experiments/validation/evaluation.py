@@ -1,7 +1,5 @@
 """Evaluate a model file on labelled data (docs/how-to/evaluate.md)."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read labelled data with a model's preprocessing, and match the classes by name."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace

@@ -1,7 +1,5 @@
 """Choose the data source for a folder, table or COCO file on which a model is evaluated."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import fields, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run a model once, then score any subset of cases with intervals over patients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ The model scores the stored images once, and once more for each change. Images a
 and only the network's outputs are kept.
 """
 
-from __future__ import annotations
-
 import tempfile
 from array import array
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Read the same images again and again with other scan settings, with or without labels."""
 
-from __future__ import annotations
-
 import os
 from array import array
 from collections.abc import Iterator, Sequence

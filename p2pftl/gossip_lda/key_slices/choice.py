@@ -8,8 +8,6 @@ A held-out patient has still influenced which slices of the other patients were 
 of key slices is therefore slightly optimistic. This module imports no torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple

@@ -6,8 +6,6 @@ the later selections. A head that depends on peer weights never selects slices, 
 weights must stay at the site.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from p2pftl.gossip_lda.estimator import Estimator

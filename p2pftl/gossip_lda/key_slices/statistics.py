@@ -1,7 +1,5 @@
 """Sum the key slices of a site's positive studies, and all slices of its negative studies."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial

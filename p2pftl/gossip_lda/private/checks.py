@@ -5,8 +5,6 @@ in a release is a unit vector (see `statistics.py`). They stop faults, but not a
 sends the valid statistics of false data, such as swapped labels. This module imports no torch.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -6,8 +6,6 @@ most 1. The rows depend on no other patient: `data.sources.by_patient` keeps the
 by at most 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The estimator for class statistics that are released with privacy noise."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace

@@ -18,8 +18,6 @@ Invariants:
 - Test patients are charged like a batch of training patients, so each patient pays only once.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from typing import ClassVar, cast

@@ -1,7 +1,5 @@
 """A round with differential privacy but without a secure sum, so each twin adds the full noise."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import cast
 

@@ -17,8 +17,6 @@ evidence use the shared head without the site's own patients, which would otherw
 The result depends on the site's patients and must not leave the site. This module imports no torch.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import ClassVar

@@ -19,8 +19,6 @@ noise with standard deviation 2, the sum of their releases ends with the varianc
 This module imports no torch.
 """
 
-from __future__ import annotations
-
 import math
 from functools import cache
 

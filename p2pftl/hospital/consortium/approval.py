@@ -1,7 +1,5 @@
 """Show how a proposed experiment differs from the current one, and ask for approval."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Give an experiment the cohort of an earlier one (`p2pftl site reuse`)."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from p2pftl.core import codes

@@ -1,7 +1,5 @@
 """Find the experiment that an operator's command refers to, which may be only proposed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, fields, replace

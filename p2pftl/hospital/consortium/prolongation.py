@@ -5,8 +5,6 @@ later date is therefore signed beside the terms, in the member list. The organis
 federation file again, and the date applies at a site once its operator has approved it.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from datetime import date, timedelta
 from pathlib import Path

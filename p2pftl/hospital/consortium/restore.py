@@ -1,7 +1,5 @@
 """Let the operator of a restored site enter what happened since (`site confirm-restore`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """End the wait for a site: it declines, or the organiser closes the roster without it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Show an experiment's cohort with its privacy cost, and seal it (`p2pftl site seal`)."""
 
-from __future__ import annotations
-
 import math
 import tempfile
 from collections import Counter

@@ -1,7 +1,5 @@
 """Keep a site's node reachable between two experiments, without twins, data or Ray."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import ExitStack, closing, suppress

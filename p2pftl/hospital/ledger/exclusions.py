@@ -4,8 +4,6 @@ Received studies are the node's own copies, and are deleted. The files of a fold
 user, so their samples are only left out. Models that later labels have stopped stay stopped too.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 from collections.abc import Hashable, Iterable, Sequence

@@ -15,8 +15,6 @@ Otherwise their histories have diverged, and E511 is raised.
 Beside the charges, the ledger holds every decision that a restore must not undo (`DecisionKind`).
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 import os

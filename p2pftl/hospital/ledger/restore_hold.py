@@ -7,8 +7,6 @@ No copying tool can set that time (ctime), so a copied folder is recognised even
 copy was restored with it. `ledger_file` also starts a hold if the copy is newer or lost.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.core import codes

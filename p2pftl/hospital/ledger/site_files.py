@@ -1,7 +1,5 @@
 """Locate a site's keys, for code that needs its secret but not its settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Site cards, which contain a site's address and public keys, and the signed member list."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Self-signed certificates and TLS contexts. The member list is the only trust store."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ This module reads the scenario as unvalidated YAML values, because loading it wo
 files.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

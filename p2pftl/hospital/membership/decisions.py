@@ -8,8 +8,6 @@ A decline (`site decline`) is in the privacy ledger, so that no restore undoes i
 rereads all of these, so a decision takes effect without a restart.
 """
 
-from __future__ import annotations
-
 from datetime import date
 from functools import lru_cache
 from pathlib import Path

@@ -5,8 +5,6 @@ therefore contain no paths, and rewording them invalidates existing federation f
 by the organiser are quoted.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Mapping
 

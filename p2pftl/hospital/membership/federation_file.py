@@ -1,7 +1,5 @@
 """The federation file: a zip file with the terms, which never change, and the member list."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

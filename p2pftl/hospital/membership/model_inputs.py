@@ -5,8 +5,6 @@ A site therefore accepts an input only if it is published or the operator has ap
 scenario is read as unvalidated YAML values, so nothing is loaded before this check.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator

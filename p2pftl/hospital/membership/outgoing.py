@@ -4,8 +4,6 @@ A test compares these tables with the records that are sent, so every new field 
 here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from p2pftl.core.utils.terminal_text import format_count, quote_text

@@ -3,8 +3,6 @@
 Like the `consent` module, this module reads the scenario as unvalidated YAML values.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

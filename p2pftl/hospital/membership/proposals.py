@@ -4,8 +4,6 @@ A proposal is stored and sent as one line with the organiser's signatures, follo
 file. A node checks signature, size and hash. Only the operator's command opens the file.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import AsyncIterator, Iterable

@@ -4,8 +4,6 @@ Nothing is downloaded here. Reference hashes come from `KNOWN_MODELS`, from the 
 installed with p2pftl, or from the site's download cache.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Strictly validated JSON records that sites exchange, and their signatures (Ed25519)."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from cryptography.exceptions import InvalidSignature

@@ -1,7 +1,5 @@
 """The folder of a site: `site.yaml`, private keys, consents and the runs of its federations."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

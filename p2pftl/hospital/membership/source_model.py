@@ -5,8 +5,6 @@ model that it saved in the earlier experiment. No weights are sent, so the organ
 substitute different ones.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path

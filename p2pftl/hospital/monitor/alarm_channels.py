@@ -1,7 +1,5 @@
 """Alarm channels: a shell command, a JSON Lines file or a webhook."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

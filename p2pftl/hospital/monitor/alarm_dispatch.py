@@ -7,8 +7,6 @@
 therefore neither repeats a delivered alarm nor loses an undelivered one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Export the scanners' phantom scans, inserts, doses and incidents as CSV tables."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ The log is append-only, so a correction is a new "exam" entry. If exposures were
 arrived out of order, a "recounted" entry follows with the recomputed totals of the X-ray tube.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import asdict

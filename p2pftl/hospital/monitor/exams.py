@@ -3,8 +3,6 @@
 The result does not depend on the order in which files arrive or on the key used to hash UIDs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

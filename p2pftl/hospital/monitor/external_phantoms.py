@@ -5,8 +5,6 @@ several images counts once, with the median of each value. A second study on the
 or clears an alarm. Messages name files by number, because a file name may contain a patient's name.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -5,8 +5,6 @@ scans. They never start or end a quarantine, and do not move the control charts:
 records how each old failure was resolved.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence

@@ -11,8 +11,6 @@ of a series is recorded when no image of it arrived for `series_timeout` seconds
 caller's clock, POSIX seconds.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace

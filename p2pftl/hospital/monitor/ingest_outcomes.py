@@ -1,7 +1,5 @@
 """Open files for ingestion, and classify the files that cannot be used."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -6,8 +6,6 @@ device log, so a crash neither loses nor duplicates it. The file also holds the 
 hashing identifiers. It contains no free text from DICOM headers and no file names.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

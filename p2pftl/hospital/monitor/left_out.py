@@ -1,7 +1,5 @@
 """Describe the files and values that were skipped during ingestion, with suggested fixes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from p2pftl.core import codes

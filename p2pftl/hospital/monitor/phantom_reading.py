@@ -1,7 +1,5 @@
 """Measure phantom images, and combine the images of a study into phantom scans."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A phantom is a stack of modules, and several modules look uniform in a single sl
 slices of the study therefore tell the make of the phantom, and where each module ends.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ protocol, and the median of each measurement is checked against the limits. Imag
 checked are counted as "unjudged", and the reason is recorded in the device log.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

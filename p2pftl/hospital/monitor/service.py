@@ -1,7 +1,5 @@
 """Record maintenance of a monitored scanner and update its lifecycle state."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import TypedDict

@@ -6,8 +6,6 @@ again when it changes. The store remembers the files that were read by inode, so
 a new name does not count them again.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import stat

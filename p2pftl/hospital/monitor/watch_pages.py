@@ -5,8 +5,6 @@ warning when they are out of date, so that a stale page without alarms is not mi
 news.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

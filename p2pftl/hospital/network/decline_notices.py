@@ -4,8 +4,6 @@ A site that declines a proposal never joins it, so its node swaps no statuses fo
 It sends only the signed notice, which the members store and pass on with their statuses.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from p2pftl.hospital.membership.cards import SiteCard

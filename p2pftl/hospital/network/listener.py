@@ -7,8 +7,6 @@ Here a connection passes three stages, each with a separate limit: silent (no by
 the TLS handshake, and authenticated (counted per site).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -10,8 +10,6 @@ in the outbox until an inbox accepts it, it becomes outdated, or its receiver le
 See `peer_server` for the endpoints.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import time

@@ -11,8 +11,6 @@ GET    /proposal/file                 download the stored proposal
 PUT    /proposal/file                 upload a newer proposal
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Distribute the newest experiment proposal between sites."""
 
-from __future__ import annotations
-
 import asyncio
 
 from p2pftl.hospital.membership.proposals import ProposalStore

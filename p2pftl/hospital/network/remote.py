@@ -1,7 +1,5 @@
 """Send HTTPS requests to another site, and translate failures into actionable messages."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """Keep encrypted messages on disk until they are delivered, within a quota per pair of twins."""
 
-from __future__ import annotations
-
 import errno
 import re
 import shutil

@@ -20,8 +20,6 @@ This is push-pull anti-entropy, from Demers et al., "Epidemic Algorithms for Rep
 Maintenance" (1987), https://doi.org/10.1145/41840.41841.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The state that the server and the client of one site share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

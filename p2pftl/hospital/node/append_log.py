@@ -1,7 +1,5 @@
 """Append to a log file without losing or corrupting entries when the disk is full."""
 
-from __future__ import annotations
-
 import json
 import os
 from datetime import UTC, datetime

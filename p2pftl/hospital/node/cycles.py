@@ -15,8 +15,6 @@ ever higher rounds. To prevent this:
 - A round that two sites claim is trusted.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ message is sent. A received message stays on disk while it waits in the twin's m
 incarnation can read it again after a crash.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math

@@ -4,8 +4,6 @@ Messages pass between the host and the node's network code as files, so the netw
 a model in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import operator

@@ -1,7 +1,5 @@
 """Record the events of a live run, across restarts and a full disk, and pass them to sinks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Train a local-only baseline for comparison with a twin's model. It never leaves the site."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Take a snapshot of all member sites as seen by a running node."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import psutil

@@ -1,7 +1,5 @@
 """Assemble a node: the server, the client, and a driver for each twin of the site."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress

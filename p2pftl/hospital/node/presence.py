@@ -1,7 +1,5 @@
 """Determine from site statuses which participants are online and should be waited for."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container
 from dataclasses import dataclass

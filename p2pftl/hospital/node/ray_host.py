@@ -1,7 +1,5 @@
 """Run a host as an actor on the site's private Ray cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Convert other sites' statuses into events for this site's live display and report."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Aggregate one twin's events into the status that is shared with other sites."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from typing import Any

@@ -5,8 +5,6 @@ module only keeps a twin from running rounds that cannot succeed, and explains t
 operator. A false status can therefore delay a sum, but cannot change who is in it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

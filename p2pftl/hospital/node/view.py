@@ -1,7 +1,5 @@
 """The whole network as one node sees it, for `p2pftl site status` and for Prometheus."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -3,8 +3,6 @@
 Call the functions that make changes inside a transaction.
 """
 
-from __future__ import annotations
-
 import sqlite3
 
 from p2pftl.hospital.pacs.store import StudyStore

@@ -18,8 +18,6 @@ A pair scores 1 if the answers order its two patients as the labels do, 0 if the
 two pairs of a series, so its scores are independent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 

@@ -32,8 +32,6 @@ References:
 - Confidence limit: Wilson 1927, https://doi.org/10.1080/01621459.1927.10502953
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

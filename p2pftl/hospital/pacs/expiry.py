@@ -7,8 +7,6 @@ An expired series keeps its row for `MEMORY_S`, or for as long as it has a label
 then still judge its answer. The series can be sent or pulled again.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Set

@@ -5,8 +5,6 @@ models/TWIN-HASH/code/       custom Python files that the model refers to
 models/backbone/             frozen layers, shared by all models
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -6,8 +6,6 @@ measured at chance level on those patients, or was stopped by later labels (see 
 served. Each experiment has models of its own.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import threading

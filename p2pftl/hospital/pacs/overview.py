@@ -1,7 +1,5 @@
 """Summarise a site's studies, models and PACS results, without patient identifiers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass

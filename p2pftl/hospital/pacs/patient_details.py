@@ -1,7 +1,5 @@
 """Compare the columns of a table that name a patient or an order with DICOM attributes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ The two parts are pseudonyms of the PatientID and of the institution that issued
 an issuer may refer to any patient with that PatientID.
 """
 
-from __future__ import annotations
-
 ID_LENGTH = 24
 
 _ID = f"substr(series.patient, 1, {ID_LENGTH})"

@@ -1,7 +1,5 @@
 """Remember how many lines of a cohort table could not be pulled, for `p2pftl site seal`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Give an experiment the received studies, labels and masks of another experiment."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The section `pacs` of `site.yaml`, and the rule that routes a study to its twin."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Connect a twin to its real scanner's status and received studies."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, TypedDict

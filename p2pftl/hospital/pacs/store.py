@@ -18,8 +18,6 @@ Labels, masks, selected series and models belong to one experiment. Their tables
 `experiment`, and the SQL function `this_experiment()` gives the key that the store was opened for.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import sqlite3

@@ -1,7 +1,5 @@
 """Describe a study's processing history, and resend its PACS results. Nothing is logged."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """Select the received series that a twin may learn from, and list them as a data source."""
 
-from __future__ import annotations
-
 import csv
 import hashlib
 import io

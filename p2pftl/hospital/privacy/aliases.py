@@ -6,8 +6,6 @@ So the operator decides: a cohort with an alias cannot be sealed, and an alias t
 suspends the seal. In a cohort without aliases, matching by image adds nothing to matching by ID.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from dataclasses import replace

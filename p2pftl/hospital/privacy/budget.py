@@ -1,7 +1,5 @@
 """Check a planned run against the patients' privacy budgets, and summarise the spending."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ These checks can only refuse. They do not run on a sealed cohort, where a refusa
 patient stop the release of all others.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Noisy class statistics are Gaussian releases, which compose exactly. The epsilon
 other release, such as DP-SGD, are added to the result (basic composition).
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Sequence

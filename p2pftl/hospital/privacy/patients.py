@@ -1,7 +1,5 @@
 """Match patients to their ledger entries, and group files that have no patient IDs."""
 
-from __future__ import annotations
-
 import hmac
 import itertools
 from collections import Counter, defaultdict

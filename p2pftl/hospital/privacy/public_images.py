@@ -4,8 +4,6 @@ Their mean and principal axes would reach all members and the public model witho
 organiser has the images. The other members have their fingerprints, in the projection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import compress

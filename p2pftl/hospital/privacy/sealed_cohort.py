@@ -7,8 +7,6 @@ relabelled later stay out until the next seal. Data that are withdrawn leave at 
 `sealed_files` hides the later rows and files from the listing itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal

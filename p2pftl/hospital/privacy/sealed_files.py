@@ -7,8 +7,6 @@ gets a temporary copy of each table with only the sealed rows, and sees only the
 The record holds keyed hashes, and no names or contents.
 """
 
-from __future__ import annotations
-
 import csv
 import hashlib
 import io

@@ -6,8 +6,6 @@ therefore get Laplace noise. The ledger stores the noisy profile, because fresh 
 averaged away over restarts and federations. This is disclosure control, not differential privacy.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, replace

@@ -59,8 +59,6 @@ References:
   https://doi.org/10.1145/1559845.1559850
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import defaultdict, deque

@@ -1,7 +1,5 @@
 """Site-specific QA limits: for all scanners, for one scanner, or for one protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any

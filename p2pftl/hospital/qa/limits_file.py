@@ -1,7 +1,5 @@
 """Read the QA limits file of `p2pftl twin qa | watch --limits`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -6,8 +6,6 @@ of their HU values, which a wrong calibration does not change. Their positions a
 this, so the phantom may be rotated or mirrored.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ CTP486 takes the ACR's limit for uniformity.
 Not all were checked against the originals: see docs/how-to/monitor-scanner.md.
 """
 
-from __future__ import annotations
-
 CATPHAN = "CatPhan"
 ACR = "ACR"
 CTP404 = "CatPhan CTP404"

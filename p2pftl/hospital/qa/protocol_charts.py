@@ -15,8 +15,6 @@ Each evaluated scan adds one `qa` entry to the device log, with these fields:
 are those of its worst protocol, so that a pass of one never hides the failure of another.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, fields, replace

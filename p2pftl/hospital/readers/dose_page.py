@@ -4,8 +4,6 @@ The page is a screenshot whose header repeats the numbers in ExposureDoseSequenc
 the DLP in the private element (00E1,1021). OpenREM reads the same elements (ct_philips.py).
 """
 
-from __future__ import annotations
-
 from p2pftl.data.dicom.elements import DicomElements
 from p2pftl.hospital.readers.headers import (
     DEVICE_KEYWORDS,

@@ -4,8 +4,6 @@ A missing value is None, never zero. An implausible value is also None, and its 
 in `odd_values`. Free text is kept only if `header_text` or `protocol_names` recognises it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Read the pixels of a DICOM file for measuring, without resampling them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import BinaryIO

@@ -4,8 +4,6 @@ An image header does not say how long the beam was on. The estimate is a lower b
 that were not sent and the run-up of a helix are unknown.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -6,8 +6,6 @@ only if it has a unit. For example, "Chest Smith 5mm" becomes "Chest * 5mm". A s
 own protocol names with patterns.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Sequence

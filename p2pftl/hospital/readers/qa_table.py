@@ -1,7 +1,5 @@
 """Read a table of a scanner's earlier water phantom values and services."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Mapping

@@ -5,8 +5,6 @@ container. Implausible values are dropped and listed in `odd_values`. The only f
 kept is the names of protocols and body regions, after filtering by `protocol_names`.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -12,8 +12,6 @@ curve by the difference. The bias of the measurement therefore cancels. The nois
 not fitted, but follows from the MTF as in filtered backprojection.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Mapping, Sequence

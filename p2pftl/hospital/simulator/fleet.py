@@ -3,8 +3,6 @@
 All data is marked as synthetic: facts have the source "sim", images "SYNTHETIC" in their headers.
 """
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections.abc import Callable, Sequence

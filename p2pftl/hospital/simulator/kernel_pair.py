@@ -4,8 +4,6 @@ Each direction has a fit of its own. Detail that the softer kernel has removed c
 so the sharpening filter is not simply the inverse of the softening one.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Read boxes that are stored in one file for each image: Pascal VOC and YOLO."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

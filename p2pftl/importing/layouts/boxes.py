@@ -1,7 +1,5 @@
 """Find the boxes of a folder's images, in COCO, Pascal VOC or YOLO files."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Read classes, splits and sites from the names of the folders above the images."""
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections import Counter

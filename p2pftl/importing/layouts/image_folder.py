@@ -1,7 +1,5 @@
 """List the images of a data folder, and look them up by the names that annotations use."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

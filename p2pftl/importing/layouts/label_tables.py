@@ -4,8 +4,6 @@ The column of the files is recognised by its values. The other standard columns 
 their names, see `columns`.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence

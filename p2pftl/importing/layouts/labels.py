@@ -1,7 +1,5 @@
 """Label the images or volumes of a folder, from its tables or from its class folders."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

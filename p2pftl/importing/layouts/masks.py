@@ -6,8 +6,6 @@ group are opened, and vote on whether it holds masks, because a single, nearly e
 looks like one. A mask then belongs to the image that has its ids, and most of its words.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

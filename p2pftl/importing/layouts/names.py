@@ -1,7 +1,5 @@
 """Interpret the names of folders and files, such as `Training`, `site_2` or `lung masks`."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

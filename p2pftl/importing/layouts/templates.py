@@ -5,8 +5,6 @@ and `**/` any number of folders. A field that occurs twice has one value. `{id,[
 field by a regular expression. `{id2}`, `{id3}` and so on are further ids.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path

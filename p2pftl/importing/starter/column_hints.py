@@ -1,7 +1,5 @@
 """Suggest subgroups and covariates for a starter scenario from the user's label table."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Sequence

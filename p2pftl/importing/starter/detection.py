@@ -1,7 +1,5 @@
 """Choose the classes, the input size and the length of training of a starter's detector."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Express the importer's guess as the options with which the user could have stated it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

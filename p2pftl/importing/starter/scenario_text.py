@@ -1,7 +1,5 @@
 """Format the commented YAML text of a starter scenario."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -11,8 +11,6 @@ the budget gives the number of steps.
 Time is converted to pixels by a constant, so the same data give the same file on every machine.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

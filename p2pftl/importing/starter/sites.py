@@ -1,7 +1,5 @@
 """Give a starter scenario one twin for each site or scanner of the data."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import Counter

@@ -1,7 +1,5 @@
 """Show what `p2pftl new` has understood, and refuse a study that cannot be what the user means."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

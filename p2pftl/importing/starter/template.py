@@ -4,8 +4,6 @@ For a folder, the steps are: import the cases, try the scenario in a temporary f
 write the user's files. The trial decodes the images, so that `plan` finds them in the cache.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

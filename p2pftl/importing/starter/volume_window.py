@@ -1,7 +1,5 @@
 """Choose the kind of window for volume files, which do not record the unit of their values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace

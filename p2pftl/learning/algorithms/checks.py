@@ -3,8 +3,6 @@
 These checks are not methods of `LocalAlgorithm`, so that a subclass cannot override them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from typing import Any

@@ -1,7 +1,5 @@
 """The view of one twin that the hooks of a `LocalAlgorithm` receive. Imports torch lazily."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property

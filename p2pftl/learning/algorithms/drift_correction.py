@@ -21,8 +21,6 @@ References:
 - SCAFFOLD: Karimireddy et al. 2020, https://arxiv.org/abs/1910.06378
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pftl.learning.algorithms.context import AlgorithmContext

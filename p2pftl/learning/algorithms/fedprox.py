@@ -1,7 +1,5 @@
 """FedProx, which `training.proximal` turns on."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pftl.learning.algorithms.context import AlgorithmContext

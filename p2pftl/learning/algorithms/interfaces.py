@@ -1,7 +1,5 @@
 """The interface of algorithms that change a twin's local training. Imports no torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar

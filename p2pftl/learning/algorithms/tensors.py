@@ -1,7 +1,5 @@
 """Convert an algorithm's named tensors to and from the arrays of vectors and checkpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compute with a twin's network and training data on behalf of an `AlgorithmContext`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, nullcontext
 from typing import Any, Protocol

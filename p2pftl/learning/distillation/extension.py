@@ -1,7 +1,5 @@
 """Knowledge policies that append extra parameters to the model. Imports no torch."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Interfaces of the distillation policies, and their input. Imports no torch."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Losses for knowledge distillation and mutual learning."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

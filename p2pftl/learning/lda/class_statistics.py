@@ -27,8 +27,6 @@ three parts then include the sums of the value, of its square and of its product
 `ridge` fits the head. This module imports no torch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Hashable, Sequence

@@ -11,8 +11,6 @@ summed scatter alone, so it reveals no more than the matrix.
 Reference: Hammarling, Higham and Lucas 2007, https://doi.org/10.1007/978-3-540-75755-9_17
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -12,8 +12,6 @@ multiple-instance learning").
 This module imports no torch.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Dimensionality reduction of embeddings, fitted to public images only. Imports no torch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

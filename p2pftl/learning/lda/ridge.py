@@ -14,8 +14,6 @@ priors. See Hastie, Buja and Tibshirani 1995, "Penalized discriminant analysis".
 This module imports no torch.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import ClassVar, Protocol

@@ -4,8 +4,6 @@ The matrix costs about width^3 / 3 operations. A factor with r rows costs about 
 the Woodbury identity. This module imports no torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The built-in backbones, each divided into layer groups from the input to the head."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Build the scenario's network, test that it runs, and wrap it as a `FlatModule`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial

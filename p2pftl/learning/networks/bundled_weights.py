@@ -1,7 +1,5 @@
 """Pretrained weights that are installed with p2pftl. Imports no torch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

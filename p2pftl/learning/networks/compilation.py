@@ -1,7 +1,5 @@
 """Switch off `torch.compile` where p2pftl watches a network by hooks."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Copy a user's network."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections import OrderedDict

@@ -4,8 +4,6 @@ Covariates are appended to the images or features as constant channels. A batch 
 single tensor, as DP-SGD, distillation and all tasks expect.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 import torch

@@ -1,7 +1,5 @@
 """Build a custom network from the user's file or object, or from an installed package."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import traceback

@@ -1,7 +1,5 @@
 """Deep supervision: the first output is the prediction, the others are auxiliary."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 

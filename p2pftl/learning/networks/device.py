@@ -5,8 +5,6 @@ code for, for a full card, and in forked actors for a driver that is too old. A 
 only after a kernel has run on it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import warnings

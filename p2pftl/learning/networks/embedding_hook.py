@@ -1,7 +1,5 @@
 """Record the embeddings of a network during its forward passes."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import torch

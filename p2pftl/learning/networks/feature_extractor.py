@@ -1,7 +1,5 @@
 """Truncate the scenario's backbone after the feature maps that a detector or a U-Net uses."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress

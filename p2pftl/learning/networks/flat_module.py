@@ -3,8 +3,6 @@
 The module is built once per process; the parameters of the twins are loaded into it in turn.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Build networks from a module, class or factory that was passed as a Python object."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

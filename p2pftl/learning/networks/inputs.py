@@ -1,7 +1,5 @@
 """Preprocessing layers: normalisation, blur, centre crop and CT windows."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

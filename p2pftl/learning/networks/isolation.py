@@ -9,8 +9,6 @@ Every object is restored in place. A copy would not do, because hooks and lists 
 refer to the original. State outside the network, such as a global variable, is not covered.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 from collections import deque

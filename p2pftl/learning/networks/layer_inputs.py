@@ -1,7 +1,5 @@
 """Sum the outer products of the inputs of linear and convolutional layers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 

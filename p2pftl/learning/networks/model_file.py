@@ -5,8 +5,6 @@ all twins, in a backbone file that the model card identifies by digest. This mod
 torch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping, Sequence

@@ -12,8 +12,6 @@ towards the centre. For ResNet-18 without its last stage, that is 3 x 512 = 1,53
 `embedding: centre` keeps only the last of the three.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

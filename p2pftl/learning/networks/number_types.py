@@ -1,7 +1,5 @@
 """Convert a user's network to float32, in which twins store it, and back to its own types."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

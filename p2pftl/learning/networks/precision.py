@@ -1,7 +1,5 @@
 """Resolve the precision and device of a network, and enable bfloat16 autocast."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 

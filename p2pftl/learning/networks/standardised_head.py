@@ -1,7 +1,5 @@
 """A linear head that standardises its features; see `learning.standardisation`."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

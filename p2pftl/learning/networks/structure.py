@@ -5,8 +5,6 @@ last group is the head. A `GroupedNetwork` declares its groups. For any other mo
 by tracing a forward and a backward pass.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Run a network on noise before training, to check that it works and where it can be split."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Load pretrained weights from a safetensors file, or by name from p2pftl or torchvision."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence, Set
 from pathlib import Path

@@ -8,8 +8,6 @@ up. See Mironov et al. 2019, https://arxiv.org/abs/1908.10530.
 Opacus imports torch, which takes seconds, so it is imported when the first epsilon is computed.
 """
 
-from __future__ import annotations
-
 import math
 from functools import cache, lru_cache
 from importlib import import_module

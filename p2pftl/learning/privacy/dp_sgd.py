@@ -22,8 +22,6 @@ default limit is meant for gradients without noise and is not applied.
 See Abadi et al. 2016, https://arxiv.org/abs/1607.00133, and docs/how-to/privacy.md.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections import defaultdict

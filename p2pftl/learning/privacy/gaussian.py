@@ -13,8 +13,6 @@ Opacus calibrates the noise, and OpenDP draws it. Both take seconds to import, s
 when they are needed.
 """
 
-from __future__ import annotations
-
 import math
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """The crash-safe ledger of the statistics that a twin has released. Imports no torch."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, replace

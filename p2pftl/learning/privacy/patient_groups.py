@@ -23,8 +23,6 @@ A study has one set of key slices for all its labels. If two labels selected the
 studies but one, the difference of their sums would show that study.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Differential privacy settings, and each twin's Gaussian mechanism. Imports no torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

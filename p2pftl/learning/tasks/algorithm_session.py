@@ -4,8 +4,6 @@ A session works on copies. It returns the new vector and state, and the twin ado
 Training that diverges or is interrupted therefore leaves no trace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any

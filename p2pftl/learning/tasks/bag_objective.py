@@ -1,7 +1,5 @@
 """Multiple-instance learning, where one label belongs to a bag of slices, such as a series."""
 
-from __future__ import annotations
-
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Match detected to annotated boxes with pycocotools, for average precision and FROC."""
 
-from __future__ import annotations
-
 import io
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Task metrics with patient-level confidence intervals, for `p2pftl evaluate`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

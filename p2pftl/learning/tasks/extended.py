@@ -1,7 +1,5 @@
 """Base class of the learners whose knowledge policy appends parameters to the model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Build and run the network of a task on whole images."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

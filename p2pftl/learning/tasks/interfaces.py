@@ -3,8 +3,6 @@
 This module imports no torch, so that reading a scenario is fast.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Base class of local training: a network, and one twin's data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field

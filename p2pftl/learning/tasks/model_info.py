@@ -1,7 +1,5 @@
 """Inspect a network before training, in a process that has torch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace

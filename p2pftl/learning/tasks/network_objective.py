@@ -1,7 +1,5 @@
 """Batches and loss of a task's network, with cached outputs of frozen layers."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass, fields, is_dataclass, replace

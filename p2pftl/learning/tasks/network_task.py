@@ -1,7 +1,5 @@
 """Base class of the tasks that train a network on batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar

@@ -13,8 +13,6 @@ A segmentation network sees only patches, so the features of a volume are its in
 segmentation").
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

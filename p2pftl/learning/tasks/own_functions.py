@@ -1,7 +1,5 @@
 """Validate a custom loss and augmentation before a run begins."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

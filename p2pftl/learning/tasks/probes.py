@@ -4,8 +4,6 @@ The probes are synthetic and contain no patient data. They are part of the model
 changing them would make every saved model fail its check. This module imports torch lazily.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 `p2pftl.policies.knowledge.predictions` explains the method.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any

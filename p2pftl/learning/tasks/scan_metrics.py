@@ -11,8 +11,6 @@ down. The counts at each threshold are those of the table that `predict` would w
 See Setio et al. 2017, https://arxiv.org/abs/1612.08012.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 As a part of the vector, they are encoded, signed, masked and merged like the model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """Base class of the tasks on images that have values instead of a class."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 

@@ -1,7 +1,5 @@
 """Carry out the attacks of a scenario, as hooks on a twin."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

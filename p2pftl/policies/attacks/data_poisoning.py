@@ -9,8 +9,6 @@ References:
 - Model replacement: Bagdasaryan et al. 2020, https://arxiv.org/abs/1807.00459
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """Interfaces of Byzantine attacks, and the attacker's knowledge."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ References:
 - Inner product manipulation (IPM): Xie, Koyejo and Gupta 2019, https://arxiv.org/abs/1903.03936
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

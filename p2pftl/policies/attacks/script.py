@@ -1,7 +1,5 @@
 """Check and describe the scripted attacks of a scenario."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

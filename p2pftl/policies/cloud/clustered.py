@@ -12,8 +12,6 @@ Clusters are never rejoined, and a split requires uploads from at least three of
 Reference: Sattler, Mueller and Samek 2020, https://arxiv.org/abs/1910.01991
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

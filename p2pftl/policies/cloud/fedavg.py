@@ -6,8 +6,6 @@ Tensors of the kind "sum", such as class statistics, are averaged with equal wei
 Reference: McMahan et al. 2017, https://arxiv.org/abs/1602.05629
 """
 
-from __future__ import annotations
-
 from bisect import bisect, bisect_left
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

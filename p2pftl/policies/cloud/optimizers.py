@@ -13,8 +13,6 @@ References:
 - FedAdam: Reddi et al. 2021, https://arxiv.org/abs/2003.00295
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, ClassVar

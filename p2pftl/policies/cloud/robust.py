@@ -1,7 +1,5 @@
 """Byzantine-robust aggregation on the server, using the rules of `p2pftl.policies.robust`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field

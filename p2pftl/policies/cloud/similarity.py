@@ -3,8 +3,6 @@
 Sums avoid the BLAS library, because its results depend on the number of threads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """State of clustered federated learning: the cluster tree and its models."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 

@@ -5,8 +5,6 @@ protocol, and gives the references. With secure aggregation, the policy uses
 `p2pftl.twin.secure_aggregation.tree` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """Message format, partial means and root ranking for the protocol in `tree_sweep.py`."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -58,8 +58,6 @@ References:
 - FedAvg: McMahan et al. 2017, https://arxiv.org/abs/1602.05629
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar

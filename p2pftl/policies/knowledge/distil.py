@@ -11,8 +11,6 @@ References:
 - Averaged logits (FedDF): Lin et al. 2020, https://arxiv.org/abs/2006.07242
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated

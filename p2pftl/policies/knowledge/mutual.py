@@ -8,8 +8,6 @@ Reference: Li, Li and Varshney, "Decentralized Federated Learning via Mutual Kno
 IEEE Internet of Things Journal 9(2), 2022.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, Literal

@@ -22,8 +22,6 @@ References:
 - DS-FL: Itahara et al. 2021, https://arxiv.org/abs/2008.06180
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any
 

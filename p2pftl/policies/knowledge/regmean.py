@@ -15,8 +15,6 @@ keeps it invertible. If the solution is not finite or implausibly large, the pla
 Reference: Jin et al. 2023, https://arxiv.org/abs/2212.09849
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Glossary of the HTML pages; each page lists the terms that its sections use."""
 
-from __future__ import annotations
-
 from p2pftl.core.metrics import Metric
 
 TERMS = {

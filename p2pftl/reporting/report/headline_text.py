@@ -1,7 +1,5 @@
 """Put the headline of a run into words, for the terminal and the report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Describe a run in sentences: setup, results, incidents and their consequences."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from p2pftl.core.events.facts import CloudInfo, SourceTaskInfo

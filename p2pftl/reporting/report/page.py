@@ -3,8 +3,6 @@
 All values are escaped. An undefined name in a template raises an error.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Describe and tabulate the results of the membership inference audit (`p2pftl audit`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -17,8 +17,6 @@ a perfect model gives 1. It is at "chance" if it is below `CHANCE_SKILL` and mor
 errors below `USEFUL_SKILL`, and the AUROC agrees. A low skill without this evidence is "unproven".
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

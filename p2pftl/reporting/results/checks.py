@@ -8,8 +8,6 @@ decides the status, so a problem must not depend on the test results. The last p
 summary.json, and completes the model cards.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Record how the condition of each twin and of the cloud changes during a run."""
 
-from __future__ import annotations
-
 from p2pftl.core import events
 from p2pftl.reporting.results.run_state import CLOUD, VACANT, ParticipantStatus, RunState
 from p2pftl.twin.quarantine import OUT_OF_SERVICE

@@ -4,8 +4,6 @@ The file is a stream of msgpack arrays [wall seconds, kind, fields]. The digest 
 seconds. The first event is the plan, which states the format of the file.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

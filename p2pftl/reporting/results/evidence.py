@@ -1,7 +1,5 @@
 """The facts from which the findings of a run are made."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property

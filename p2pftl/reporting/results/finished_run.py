@@ -1,7 +1,5 @@
 """Load the results of a run from its folder, in one pass over its events."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from functools import cached_property

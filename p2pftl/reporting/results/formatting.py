@@ -1,7 +1,5 @@
 """Format numbers and settings for the live view, the log lines and the report."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 The sections of the report are drawn from it.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import Counter, defaultdict

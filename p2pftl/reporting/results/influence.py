@@ -14,8 +14,6 @@ and a custom exchange may follow other rules. Only the direct senders count then
 lower bound, and nobody is called unheard. Separate groups follow from the direct senders alone.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

@@ -13,8 +13,6 @@ not hold for a twin that states that it is outdated (see `p2pftl.twin.absence`).
 nothing from that model, and is behind even if no other twin is known.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Track which records of class statistics each twin's head was computed from."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Set
 
 from p2pftl.core.events import (

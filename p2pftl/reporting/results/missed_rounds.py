@@ -12,8 +12,6 @@ Each miss has the level of the finding that reports it:
 - `WARNING`: any other miss, and any missed deadline that the plan found too short.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Every field has a default, because an event log may be truncated and a site know
 twins of other sites.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any

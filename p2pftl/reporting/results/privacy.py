@@ -1,7 +1,5 @@
 """Summarise the differential privacy guarantee of a run, and its spent budget."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 

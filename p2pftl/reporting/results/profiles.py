@@ -1,7 +1,5 @@
 """Store the data profiles of a run's twins, and put them side by side in a table."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import asdict

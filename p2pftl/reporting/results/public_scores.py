@@ -1,7 +1,5 @@
 """Summarise the public model's AUROC, which comes from a noisy histogram and may be published."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Export of metrics to Prometheus and the Ray dashboard, through `ray.util.metrics`."""
 
-from __future__ import annotations
-
 from p2pftl.core import events
 from p2pftl.core.events import Event
 from p2pftl.reporting.results.run_state import RunState

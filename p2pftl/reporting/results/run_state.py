@@ -4,8 +4,6 @@ The live view, the plain log lines and the summary read it. The events may come 
 a truncated file or start in the middle of a run, so no event requires an earlier one.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Count and describe the secure sums of a run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@ separate if no merge has joined them in the last few rounds, whatever the reason
 secure sum, whose merges name all its members instead of the links between them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable, Set

@@ -1,7 +1,5 @@
 """Summarise and pool the results that one site knows of all sites in a live run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

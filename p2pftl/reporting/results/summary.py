@@ -3,8 +3,6 @@
 `RunSummary.to_dict` explains its keys.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Track refused messages, and identify suspected attackers."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import TypedDict

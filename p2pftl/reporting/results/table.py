@@ -4,8 +4,6 @@ The macro `table` of report/templates/macros.html writes it as HTML, and
 `report.terminal.console.make_rich_table` for the terminal.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Sets of participants as bit masks, which take 125 bytes for 1,000 twins."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import reduce
 from operator import or_

@@ -14,8 +14,6 @@ three standard errors of the difference are 0.42.
 Other tasks are checked with fixed thresholds on the twins' mean of the leading metric.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from statistics import fmean

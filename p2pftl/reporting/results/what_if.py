@@ -1,7 +1,5 @@
 """The result of `p2pftl what-if`, and the tolerances that follow from it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import takewhile

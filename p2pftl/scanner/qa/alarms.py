@@ -4,8 +4,6 @@ An alarm describes a current condition rather than a past log entry. Ingesting t
 scans therefore raises only the alarms that are still open.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Literal
 

@@ -17,8 +17,6 @@ Reference: Montgomery, Introduction to Statistical Quality Control (tabular CUSU
 steady-state limits).
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Annotated

@@ -6,8 +6,6 @@ doi 10.14319/ijcto.0202.17). The noise of a single day varies by 3 % and the est
 seven days are averaged.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

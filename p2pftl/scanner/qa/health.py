@@ -1,7 +1,5 @@
 """Daily summary of a device state: health values, remaining tube life, fingerprint and quality."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import TypedDict

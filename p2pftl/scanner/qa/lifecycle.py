@@ -12,8 +12,6 @@ when the device has passed `QaPolicy.repeats` consecutive scans in the state ver
 The twin only records maintenance. People decide when to perform it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -12,8 +12,6 @@ Reference: Fischler and Bolles, "Random Sample Consensus", 1981,
 https://doi.org/10.1145/358669.358692
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

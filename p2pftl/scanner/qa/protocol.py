@@ -1,7 +1,5 @@
 """Scan settings of the daily water phantom, and the values measured in its image."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pftl.core import codes

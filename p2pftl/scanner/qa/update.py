@@ -3,8 +3,6 @@
 The phantoms of a real device have a chart for each protocol: see `protocol_charts`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pftl.scanner.qa import lifecycle

@@ -8,8 +8,6 @@ The status is one of:
 - pass: none of these
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import asdict, dataclass, field
 from typing import Annotated, Any, Literal

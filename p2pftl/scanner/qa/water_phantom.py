@@ -3,8 +3,6 @@
 The measurement locates the phantom in the image by itself.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from functools import lru_cache

@@ -3,8 +3,6 @@
 The defaults are assumptions.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal
 

@@ -10,8 +10,6 @@ random draw is keyed by seed, name and day, so runs are reproducible. Device day
 time (d - history) * day_s.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """Faults, services and protocol changes of a simulated scanner."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -5,8 +5,6 @@ sampling takes 0.1 ms. The spread of each value was measured on 100 simulated im
 reference protocol (200 mm of water, 512 pixels over 250 mm). A test compares the two methods.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The `device` section of a scenario, and validation of scanner incidents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Annotated, Any, ClassVar, Literal

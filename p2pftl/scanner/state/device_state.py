@@ -6,8 +6,6 @@ device log, in order:
     state = apply_device_event(state, fact)
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, TypedDict

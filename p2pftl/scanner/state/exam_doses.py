@@ -6,8 +6,6 @@
 An entry of kind "exam" replaces earlier ones of the same exam, e.g. when its dose report is late.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import astuple, dataclass
 

@@ -9,8 +9,6 @@ byte. This reveals changed, missing or reordered entries. A truncated or complet
 can be detected only by comparing its last hash with a copy kept elsewhere (`expected`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Schema of the device state: every path with its unit and title."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Format a device's state and log as plain text for `p2pftl twin show | history | verify`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime

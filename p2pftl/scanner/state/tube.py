@@ -10,8 +10,6 @@ are fields of `TubeConstants`. Published tube lifetimes differ by a factor of 2 
 Units: kV, mA, s, J; 1 heat unit (HU) = 0.71 J.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

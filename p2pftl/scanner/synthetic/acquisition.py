@@ -12,8 +12,6 @@ isotropic. The sharp kernels differ from `standard` as real ones do; see SHARP_G
 Units: mm, HU, kV, mA s per rotation; frequencies in 1/mm.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from functools import lru_cache

@@ -5,8 +5,6 @@
 Rings come from gain errors of detector channels, cupping from uncorrected beam hardening.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import torch

@@ -5,8 +5,6 @@ have the peculiarities of the vendors' real files, such as wrong units, to test 
 file says that it is synthetic.
 """
 
-from __future__ import annotations
-
 import uuid
 from dataclasses import dataclass
 from pathlib import Path

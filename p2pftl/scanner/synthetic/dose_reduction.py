@@ -8,8 +8,6 @@ measured in the slice's most uniform tissue, because scanners with equal headers
 a factor of two. The scan settings give the level only where it cannot be measured.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Literal

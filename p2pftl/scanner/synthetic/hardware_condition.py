@@ -1,7 +1,5 @@
 """Faults of the hardware of a scanner; artefacts.py applies them to images."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Annotated

@@ -5,8 +5,6 @@ ratio of their modulation transfer functions (MTF), here called the gain (Ohkubo
 Physics 2011; 38: 3915). A gain is either measured on such a pair, or computed from two MTFs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import numpy as np

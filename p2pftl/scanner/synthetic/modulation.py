@@ -3,8 +3,6 @@
 The current is constant during a rotation: angular modulation is not modelled.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -8,8 +8,6 @@ the pixels. So one patient never changes another's images, as differential priva
 every process computes the same image. Rescanned images are not cached.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -12,8 +12,6 @@ Memory: the initial cohorts, and the int16 slices of the selected studies. Studi
 selected are dropped, and acquired again with identical pixels if they return from quarantine.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Bring a parsed scenario to the current format, and point errors to their place in the file."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NoReturn
 

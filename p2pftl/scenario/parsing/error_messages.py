@@ -1,7 +1,5 @@
 """Convert pydantic errors to messages with an error code, location, key, value and fix."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any

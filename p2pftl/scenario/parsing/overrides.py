@@ -4,8 +4,6 @@ Each of these becomes a list of `Setting`s. An error about a changed value point
 argument or variant that set it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Parse YAML scalars strictly, rejecting ambiguous numbers and dates."""
 
-from __future__ import annotations
-
 import re
 
 from p2pftl.core import codes

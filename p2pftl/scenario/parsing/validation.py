@@ -5,8 +5,6 @@ the validation rules, and its docstring is the help text. Validation is strict, 
 not a number. A policy is imported only when a scenario names it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import inspect

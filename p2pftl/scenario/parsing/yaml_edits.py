@@ -1,7 +1,5 @@
 """Change a key of a YAML text, and keep its comments and its layout."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -5,8 +5,6 @@ that could be misunderstood is an error with file, line and column (E103 to E117
 numbers that look octal, dates, tags, infinite numbers, too many aliases, and deep nesting.
 """
 
-from __future__ import annotations
-
 import difflib
 import errno
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ receiver's actor, even if the receiver is training. The receiver gets the messag
 step, and its event queue restores the order of events.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import signal

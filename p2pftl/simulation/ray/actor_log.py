@@ -1,7 +1,5 @@
 """Log the progress of an actor's participants for the Ray dashboard."""
 
-from __future__ import annotations
-
 import logging
 import math
 import sys

@@ -1,7 +1,5 @@
 """Start, place and stop the Ray actors of an executor."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Validate a Ray cluster's address and token, which Ray may take minutes to reject."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

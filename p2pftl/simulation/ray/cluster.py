@@ -1,7 +1,5 @@
 """Start a private Ray cluster on this machine, or connect to an existing one."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

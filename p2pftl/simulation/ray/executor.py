@@ -9,8 +9,6 @@ Ray's automatic restarts are disabled, because they would silently reset an acto
 scheduler instead restarts the participants in a new actor from their last saved states.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Classify Ray's exceptions. Callers know only the classes of this module and `P2pftlError`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

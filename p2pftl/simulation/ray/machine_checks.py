@@ -4,8 +4,6 @@ A twin needs its images, the pretrained weights and the run folder. Machines tha
 twin are checked too, because the twins of a lost machine may restart there.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable

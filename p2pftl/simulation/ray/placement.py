@@ -1,7 +1,5 @@
 """Choose a cluster machine and a GPU for each worker."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

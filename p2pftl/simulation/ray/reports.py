@@ -1,7 +1,5 @@
 """Define the reports and routing updates that Ray actors and the driver exchange."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping

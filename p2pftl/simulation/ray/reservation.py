@@ -9,8 +9,6 @@ Other jobs and an autoscaler see the groups as used resources, and a waiting run
 for a core for each actor.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -1,7 +1,5 @@
 """Let Ray send the Python objects of a scenario to the run's actors."""
 
-from __future__ import annotations
-
 import copyreg
 import os
 import sys

@@ -4,8 +4,6 @@ A process that is stopped by a signal or swapped out keeps its connections, so R
 ever.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ A setup hook therefore sets the path when a worker starts. See
 https://docs.ray.io/en/latest/ray-core/handling-dependencies.html for `worker_process_setup_hook`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -20,8 +20,6 @@ See `masking.py` for the arithmetic and the reference, and docs/concepts/secure-
 guarantees.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

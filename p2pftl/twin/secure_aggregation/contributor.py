@@ -11,8 +11,6 @@ Twins of the same site are *siblings*. They may have patients in common, and cou
 towards the minimum `k`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
 from typing import ClassVar

@@ -19,8 +19,6 @@ paper, the masks of a member that drops out are never recovered. See docs/concep
 Reference: Bonawitz et al. 2017, section 4, https://doi.org/10.1145/3133956.3133982
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass

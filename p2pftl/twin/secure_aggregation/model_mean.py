@@ -5,8 +5,6 @@ of the mean. As in FedAvg, the weight is the number of training samples. Tensors
 have weight 1.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import lru_cache
 from typing import ClassVar

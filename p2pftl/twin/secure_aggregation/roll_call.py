@@ -1,7 +1,5 @@
 """Choose the members of a secure sum from the twins' replies to a roll call."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 
 from p2pftl.twin.secure_aggregation.masking import Roster

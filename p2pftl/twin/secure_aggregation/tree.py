@@ -56,8 +56,6 @@ References:
 - Pairwise masks: Bonawitz et al. 2017, https://doi.org/10.1145/3133956.3133982
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -5,8 +5,6 @@
 Twins are encoded as indices into the sorted list of all twin names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any

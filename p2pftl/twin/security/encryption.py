@@ -8,8 +8,6 @@ That key and the head are encrypted for each receiver with a pairwise key and a 
 nonce depends on a counter, so none repeats after a restart or when a run is resumed.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import weakref

@@ -4,8 +4,6 @@ Each file holds two PEM blocks, first the Ed25519 key and then the X25519 key, a
 them: PKCS #8 without a password.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

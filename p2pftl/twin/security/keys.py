@@ -4,8 +4,6 @@ All keys come from the operating system's random numbers, never from the seed of
 appear in no event, report or digest.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Define the `security` section of a scenario."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Define the section `secure_aggregation` of a scenario."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Annotated, Any

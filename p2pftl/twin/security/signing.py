@@ -6,8 +6,6 @@ The signature covers the run's nonce, the round, and a hash of the header and th
 header states the sender, receiver, kind, round and incarnation, and the hash of the payload.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from dataclasses import replace

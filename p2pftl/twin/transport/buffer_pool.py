@@ -4,8 +4,6 @@ glibc maps each block above 32 MB anew, and the first write to new pages takes l
 encrypt them.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import deque
 

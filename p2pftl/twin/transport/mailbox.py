@@ -1,7 +1,5 @@
 """Validate, deduplicate and decode received messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 

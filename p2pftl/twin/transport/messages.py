@@ -9,14 +9,12 @@ Everything is checked before it is used: sizes before reading, the header's keys
 the hash before the numbers, the numbers before the merge. A message that fails raises MessageError.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import struct
 from collections.abc import Mapping
-from dataclasses import astuple, dataclass, fields, replace
-from typing import Any
+from dataclasses import astuple, dataclass, replace
+from typing import Any, get_type_hints
 
 import msgpack
 import numpy as np
@@ -176,16 +174,10 @@ class MessageHeader:
         return self.kind == "answer" and self.withheld and self.reply_to < 0
 
 
-_HEADER_TYPES: Mapping[str, type] = {
-    key.name: {
-        "str": str,
-        "int": int,
-        "float": float,
-        "bytes": bytes,
-        "Ranges": tuple,
-        "DeviceStatus": tuple,
-    }[str(key.type)]
-    for key in fields(MessageHeader)
+# The types after unpacking, which gives a tuple for the ranges and for the scanner's status.
+_HEADER_TYPES: Mapping[str, type] = get_type_hints(MessageHeader) | {
+    "ranges": tuple,
+    "device_status": tuple,
 }
 
 

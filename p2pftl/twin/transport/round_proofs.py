@@ -10,8 +10,6 @@ For example, with one witness, A is in round 2 and holds B's signature for round
 has reached the confirmed round.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from dataclasses import dataclass, field

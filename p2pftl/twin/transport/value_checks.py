@@ -1,7 +1,5 @@
 """Reject invalid model values: not finite, huge, or a negative variance."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`p2pftl twin`: output, and one-line errors with exit code 2 and no patient data."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

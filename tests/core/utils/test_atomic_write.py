@@ -1,7 +1,5 @@
 """Test that an atomic write leaves either the old file or the new one."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No cell of a result table runs as a formula, and numbers stay numbers."""
 
-from __future__ import annotations
-
 import csv
 import io
 import math

@@ -1,7 +1,5 @@
 """File locks exclude each other, follow the rules of NFS, and report a file system without them."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

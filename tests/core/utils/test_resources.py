@@ -1,7 +1,5 @@
 """Test the count of usable cores under CPU affinity and cgroup quotas."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

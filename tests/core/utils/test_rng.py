@@ -1,7 +1,5 @@
 """Test that named random streams are reproducible and independent."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Control characters of files and run folders do not reach the terminal."""
 
-from __future__ import annotations
-
 import ast
 import io
 import re

@@ -1,7 +1,5 @@
 """Test the cache of decoded files: invalidation, cleanup and permissions."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import resource

@@ -1,7 +1,5 @@
 """Read chosen elements of any DICOM file, without pydicom's conversions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

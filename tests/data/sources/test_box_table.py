@@ -1,7 +1,5 @@
 """Test DICOM series whose boxes are given in a table."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

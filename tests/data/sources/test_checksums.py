@@ -1,7 +1,5 @@
 """Test that the data checksum used by `--resume` depends on content, not on file location."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test odd boxes in a COCO file, and the starter scenario for one."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

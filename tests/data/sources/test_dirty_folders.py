@@ -1,7 +1,5 @@
 """Masks, stray files and uneven spellings do not silently change a data set."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

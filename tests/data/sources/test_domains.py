@@ -1,7 +1,5 @@
 """The `domains` source: classes, patients and test images per twin, without overlap."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test one table of dirty inputs against every data source that reads files."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """PACS exports: every DICOM file is read, or skipped with a note."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Regression tests for unusual but valid exports."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

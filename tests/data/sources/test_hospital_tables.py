@@ -1,7 +1,5 @@
 """Tables, class names and pictures as sites write them."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `labelled_volumes` source: reading and training."""
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the MedMNIST source: data set metadata, validation and downloads."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import shutil

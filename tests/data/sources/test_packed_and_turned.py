@@ -1,7 +1,5 @@
 """Test zipped images, boxes on enhanced CT frames, and boxes on EXIF-rotated images."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Test the profile of a twin's data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

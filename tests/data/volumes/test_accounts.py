@@ -1,7 +1,5 @@
 """Test how unusual segmentation masks are read, reported or rejected."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Draw masks, grids and formats at random, and follow every voxel from the file to the score."""
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that the number of decoding processes follows the free memory and the volumes' size."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Test that resampling to the training grid and back preserves patient coordinates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Test that written masks align with their volume in SimpleITK, nibabel and highdicom."""
 
-from __future__ import annotations
-
 import tracemalloc
 from pathlib import Path
 from typing import Any

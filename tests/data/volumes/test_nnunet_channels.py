@@ -1,7 +1,5 @@
 """Of the channels of an nnU-Net data set, the CT is read."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

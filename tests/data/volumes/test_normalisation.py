@@ -1,7 +1,5 @@
 """Test that `window: per_image` makes the scale of an image's values irrelevant."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

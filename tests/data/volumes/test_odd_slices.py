@@ -1,7 +1,5 @@
 """A few odd images are left out of a volume; a second stack or phase is refused."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from pathlib import Path
 from typing import Any

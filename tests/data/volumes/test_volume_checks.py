@@ -1,7 +1,5 @@
 """Every volume is checked: its values, its unit of length and its orientation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

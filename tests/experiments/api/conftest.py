@@ -1,7 +1,5 @@
 """Fixtures: small datasets, and a cache of their own."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that a call from Python leaves the caller's process as it was."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

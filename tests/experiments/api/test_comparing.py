@@ -1,7 +1,5 @@
 """Test `p2pftl.compare`."""
 
-from __future__ import annotations
-
 import builtins
 import errno
 import html

@@ -1,7 +1,5 @@
 """Test `p2pftl.run(data=...)` with PyTorch datasets, and `predict` on their inputs."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """A key has the same default from Python as in a scenario file."""
 
-from __future__ import annotations
-
 import inspect
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Graphs from Python and edge lists are topologies, and are saved with the run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

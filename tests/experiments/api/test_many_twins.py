@@ -1,7 +1,5 @@
 """The work of a round grows with the twins that take part in it. Nothing here is timed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

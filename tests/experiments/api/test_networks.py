@@ -1,7 +1,5 @@
 """Test `p2pftl.run(model=...)` with modules, classes and functions."""
 
-from __future__ import annotations
-
 import copy
 import shutil
 from functools import partial

@@ -1,7 +1,5 @@
 """Test losses, metrics and policies that are passed to `p2pftl.run` as Python objects."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

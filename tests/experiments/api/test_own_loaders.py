@@ -1,7 +1,5 @@
 """The user's loaders, data sets and numbers are used as they were given."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import threading

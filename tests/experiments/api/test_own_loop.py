@@ -1,7 +1,5 @@
 """Test runs with the user's own functions `train` and `evaluate`."""
 
-from __future__ import annotations
-
 import copy
 import runpy
 import sys

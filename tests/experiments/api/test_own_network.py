@@ -1,7 +1,5 @@
 """The user's network comes back from a run unchanged, but for its values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

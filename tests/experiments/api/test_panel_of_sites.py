@@ -1,7 +1,5 @@
 """With many sites, a fixed panel of them draws the test curves, and all give the final scores."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from statistics import fmean

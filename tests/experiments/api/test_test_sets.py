@@ -1,7 +1,5 @@
 """`p2pftl.run` scores on exactly the test set that the user passes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

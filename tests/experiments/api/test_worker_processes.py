@@ -1,7 +1,5 @@
 """Test that processes which a user's file starts find the classes and functions of that file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that membership inference exposes an overfitted model, and not a private one."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

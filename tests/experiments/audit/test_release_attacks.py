@@ -1,7 +1,5 @@
 """Test that the audit finds the leak of exact class statistics, and checks the noise of others."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

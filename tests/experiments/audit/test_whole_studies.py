@@ -1,7 +1,5 @@
 """Test the audit of runs whose labels belong to whole studies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test that the local and pooled baselines share the data, start and budget of the method."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Detectors are compared by average precision, wherever classifiers are by accuracy."""
 
-from __future__ import annotations
-
 import csv
 import io
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A comparison refuses variants that are one experiment, and shows how the others differ."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test that unequal conditions between variants are detected and described."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`compare --folds` from the scenario to the tables."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

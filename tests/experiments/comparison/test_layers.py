@@ -1,7 +1,5 @@
 """Every run has the value of the last layer that set it: presets, file, overrides, variant."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence

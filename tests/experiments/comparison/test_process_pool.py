@@ -3,8 +3,6 @@
 Also test whole comparisons through the command line.
 """
 
-from __future__ import annotations
-
 import csv
 import fcntl
 import json

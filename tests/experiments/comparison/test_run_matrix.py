@@ -1,7 +1,5 @@
 """Which runs a comparison is made of, and which of them need not run again."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that variants of a comparison share one run of their source task per seed."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

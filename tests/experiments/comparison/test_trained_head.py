@@ -1,7 +1,5 @@
 """The trained head that competes with the closed-form head is set up fairly."""
 
-from __future__ import annotations
-
 import csv
 import math
 import shutil

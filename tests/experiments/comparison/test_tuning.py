@@ -1,7 +1,5 @@
 """Test hyperparameter tuning: equal trial budgets per variant, selection on validation data."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

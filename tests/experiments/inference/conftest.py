@@ -1,7 +1,5 @@
 """Fixtures: small data files, and runs from Python."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

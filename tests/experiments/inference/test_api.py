@@ -1,7 +1,5 @@
 """Test the Python API, also from a notebook."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Test inference with detectors and encoders."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

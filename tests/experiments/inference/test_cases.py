@@ -1,7 +1,5 @@
 """Test out-of-distribution flags, series- and study-level predictions, and case reports."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from dataclasses import replace

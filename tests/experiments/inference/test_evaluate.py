@@ -1,7 +1,5 @@
 """Test `p2pftl evaluate` against the metrics of the run that trained the model."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test a detector's findings in a series: in the table, on the page, and in the SR."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from io import BytesIO
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that a loaded or exported model predicts as it did in its run."""
 
-from __future__ import annotations
-
 import csv
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Test the out-of-distribution flag on real images."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test saved and exported models of every task against the outputs of their run."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

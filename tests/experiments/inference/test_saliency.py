@@ -1,7 +1,5 @@
 """Test that a saliency map lies on the signal that decides the class."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

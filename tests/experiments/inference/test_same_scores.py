@@ -1,7 +1,5 @@
 """Test that a run, a comparison, `evaluate` and a site's model check give the same scores."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`what-if` predicts the decisions that `predict` makes on really changed images."""
 
-from __future__ import annotations
-
 import gc
 import json
 from functools import cache

@@ -1,7 +1,5 @@
 """Test training, prediction and evaluation of detectors on whole CT scans."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

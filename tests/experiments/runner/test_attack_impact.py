@@ -1,7 +1,5 @@
 """Test that attackers are reported, and that a run they may have affected is degraded."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A run ends at a virtual time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test that early stopping is deterministic across execution orders and resumes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Test that a run whose model exchange failed is degraded."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from functools import partial

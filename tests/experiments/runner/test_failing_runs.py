@@ -1,7 +1,5 @@
 """Test that an invalid run ends with one error line and exit code 2, and leaves no folder."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """Test that one check reaches every output, and that a private model card stays private."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The code that a scenario file names runs where it lies, and has one identity."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

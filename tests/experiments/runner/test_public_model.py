@@ -1,7 +1,5 @@
 """Test the model that a private run makes from its noisy total alone."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that `p2pftl run --resume` gives the result of an uninterrupted run."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Test that a run does nothing twice, and does not keep its result back for the report."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Any

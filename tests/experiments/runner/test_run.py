@@ -1,7 +1,5 @@
 """Test `p2pftl run` with both executors, every policy family and every data source."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

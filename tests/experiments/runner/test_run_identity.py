@@ -1,7 +1,5 @@
 """A run is resumed, and reused by a comparison, only if its identity is the same."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable, Iterator

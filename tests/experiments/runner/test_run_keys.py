@@ -1,7 +1,5 @@
 """Test the keys of a run, and the key files of a site."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

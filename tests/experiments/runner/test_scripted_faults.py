@@ -1,7 +1,5 @@
 """The findings and curves of a run follow from what happened, and not from its script."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test that SIGINT, SIGTERM and SIGHUP end a run cleanly at any moment."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

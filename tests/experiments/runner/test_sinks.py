@@ -1,7 +1,5 @@
 """Test that custom sinks receive every event, are closed, and cannot end a run."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Blocks of files and single images are not called patients, and come with a warning."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

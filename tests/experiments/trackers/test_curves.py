@@ -1,7 +1,5 @@
 """Test the conversion of events into learning curves."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test each tracker by reading its log back with its own library."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

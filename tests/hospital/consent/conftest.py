@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from tests.support.hospital.unfederated_sites import sites_folder, template
 
 __all__ = ["sites_folder", "template"]  # fixtures

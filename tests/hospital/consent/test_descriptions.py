@@ -1,7 +1,5 @@
 """Test that the consent screen describes the data read, the network and the values sent."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from pathlib import Path
 from typing import Any

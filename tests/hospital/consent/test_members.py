@@ -1,7 +1,5 @@
 """Test that accepting a federation's fingerprint trusts only its founding members."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A federation cannot use a Python object, which no site could review."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

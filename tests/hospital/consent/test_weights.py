@@ -1,7 +1,5 @@
 """A site builds its network only from what is published, or approved by its hash."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The operator's commands give each experiment its own data."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

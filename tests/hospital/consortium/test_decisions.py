@@ -1,7 +1,5 @@
 """Test who can prolong an experiment, decline it, or close its roster."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import closing

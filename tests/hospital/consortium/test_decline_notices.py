@@ -1,7 +1,5 @@
 """Test which members a site reports as told of its decline."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The only relay of two sites declines before the first round."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

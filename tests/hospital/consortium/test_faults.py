@@ -1,7 +1,5 @@
 """Test operational faults: a wrong clock, a cloned machine, a misconfigured proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import json

@@ -1,7 +1,5 @@
 """A proposal reaches every member, and changes nothing at a site until its operator approves."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Test that key renewal and migration preserve privacy budget, data split and pseudonyms."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test warm starts from an earlier experiment's model, which each site verifies locally."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Sites in processes of their own run one experiment after another."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from pathlib import Path

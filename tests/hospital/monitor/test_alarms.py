@@ -1,7 +1,5 @@
 """Alarms of watched scanners: raised on time, delivered once, never blocking."""
 
-from __future__ import annotations
-
 import json
 import os
 import queue

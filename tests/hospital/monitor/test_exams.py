@@ -1,7 +1,5 @@
 """Exam doses from DICOM files, with the oddities of OpenREM's sample reports."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 from typing import Any

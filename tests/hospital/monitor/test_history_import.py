@@ -1,7 +1,5 @@
 """Import a table of earlier QA values and services into a twin."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any

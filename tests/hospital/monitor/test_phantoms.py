@@ -1,7 +1,5 @@
 """Water phantoms in a watched folder: measurement, verdicts and lifecycle transitions."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Pages and tables of a folder of twins: content, updates and rendering in a browser."""
 
-from __future__ import annotations
-
 import csv
 import json
 import os

@@ -1,7 +1,5 @@
 """Attack the memory of the DICOM receiver, and of the associations that a node opens itself."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import struct

@@ -1,7 +1,5 @@
 """Test that a model at chance level is never deployed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that de-identification removes identifiers and preserves images, geometry and masks."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import warnings

@@ -1,7 +1,5 @@
 """Labels, selected series, masks and models belong to one experiment."""
 
-from __future__ import annotations
-
 import json
 import threading
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Images that no cohort uses expire, and nothing else is deleted."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The pieces of examples/hospital that need no node: scanners, their story, and the PACS."""
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Patients who share an id, and studies that come again under another identity."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import threading

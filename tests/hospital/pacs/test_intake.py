@@ -1,7 +1,5 @@
 """From an acknowledged object to the index: statuses, states of series, restarts, masks."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

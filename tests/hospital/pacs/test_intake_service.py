@@ -1,7 +1,5 @@
 """The intake as a node runs it, over the network."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The hospital's table of labels, as it changes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

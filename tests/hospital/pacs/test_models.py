@@ -1,7 +1,5 @@
 """Test the promotion, pinning and rollback of the model that serves predictions."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Test that a badly labelled series is excluded without affecting the others."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

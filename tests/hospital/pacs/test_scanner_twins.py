@@ -1,7 +1,5 @@
 """What the intake gives to the twins of the scanners, and the status that it publishes."""
 
-from __future__ import annotations
-
 import math
 import time
 from pathlib import Path

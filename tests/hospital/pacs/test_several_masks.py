@@ -1,7 +1,5 @@
 """Several masks of one series give the same truth in a folder and at a node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Test which received studies a twin trains on, and when they trigger training."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """`p2pftl site study` says what became of a study, and has its answers sent again."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Monitoring series and series that may be incomplete are not taken for whole ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Withdrawing a patient."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An image under two IDs is put to the operator, and never changes who else is released."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The files are listed, split, read, pooled and clipped by the product. Only the n
 every image has its own random embedding, so that a second changed patient exceeds the bound.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

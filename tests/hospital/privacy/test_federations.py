@@ -1,7 +1,5 @@
 """Federations with privacy or a secure sum, from `federate` to the models, in this process."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

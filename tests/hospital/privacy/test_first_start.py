@@ -1,7 +1,5 @@
 """`run` checks a site and offers the seal, and takes no consent for granted."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

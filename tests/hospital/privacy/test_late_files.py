@@ -1,7 +1,5 @@
 """A DICOM file or table line that joins a sealed folder has no effect on the sealed patients."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The site's ledger charges patients, and no operation on files gives their budget back."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A site's limits on privacy, attacked from the command line by the organiser and by accident."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A live site compares the shared model with its own, and keeps that to itself."""
 
-from __future__ import annotations
-
 import json
 from functools import wraps
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Attack the data profile that a site shares."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

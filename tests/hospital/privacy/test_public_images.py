@@ -1,7 +1,5 @@
 """The public images of private statistics are no member's patients, and their origin is shown."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A backup holds no identity, and a restore undoes no decision and repeats no release."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor

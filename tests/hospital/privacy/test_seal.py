@@ -1,7 +1,5 @@
 """Test that only the cohort which the operator has sealed can be released."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from contextlib import closing

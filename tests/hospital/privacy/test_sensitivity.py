@@ -4,8 +4,6 @@ The tests cover the steps before the clipping: the sample limit, the listing, th
 ledger. Every image has its own random embedding, so a second changed patient exceeds the bound.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Test what the operator is told about a sum that cannot go on."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test that the organiser cannot infer a site's patient count from release thresholds."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path

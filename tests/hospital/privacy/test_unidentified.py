@@ -1,7 +1,5 @@
 """DICOM studies without a PatientID satisfy no limit on patients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Withdrawals and declines are checked at the moment of release."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

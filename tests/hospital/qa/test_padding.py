@@ -1,7 +1,5 @@
 """Padding, marked or not, counts neither as air nor as tissue in the measurements of a twin."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Locate, classify and measure phantoms as hospitals scan them."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Healthy scanners pass and faulty ones do not, whatever module and header they send."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A chart, a baseline and limits for each protocol of a real scanner, and the file of limits."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

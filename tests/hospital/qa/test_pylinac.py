@@ -6,8 +6,6 @@ Pylinac is no dependency. Install it apart and name its interpreter:
     P2PFTL_PYLINAC=/tmp/pylinac/bin/python pytest -m slow -s tests/hospital/qa/test_pylinac.py
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

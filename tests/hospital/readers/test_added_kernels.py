@@ -1,7 +1,5 @@
 """Names of kernels that a user adds for the readers of DICOM headers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

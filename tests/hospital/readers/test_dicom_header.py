@@ -1,7 +1,5 @@
 """Classify the files of a PACS export that are not plain slices."""
 
-from __future__ import annotations
-
 import os
 import zlib
 from pathlib import Path

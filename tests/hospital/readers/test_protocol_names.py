@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from p2pftl.hospital.readers.protocol_names import clean_protocol_name, label_protocol

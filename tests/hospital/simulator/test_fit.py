@@ -1,7 +1,5 @@
 """Fit the simulated scanner to real and simulated water phantoms."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`twin fit --pair` measures two kernels on one scan."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from scipy import ndimage

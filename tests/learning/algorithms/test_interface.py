@@ -1,7 +1,5 @@
 """Test `LocalAlgorithm` as a researcher uses it: state, messages, tasks, privacy and mistakes."""
 
-from __future__ import annotations
-
 import os
 import signal
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Compare FedProx, SCAFFOLD, FedDyn, MOON and Ditto with plain loops written from their papers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test custom networks as classifiers, and the errors for unsuitable ones."""
 
-from __future__ import annotations
-
 import json
 from collections import OrderedDict
 from pathlib import Path

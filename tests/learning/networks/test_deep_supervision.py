@@ -1,7 +1,5 @@
 """Test deep supervision as in nnU-Net."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,4 @@
-"""Test networks whose annotations cannot be evaluated.
-
-This module must not have `from __future__ import annotations`, which turns them into strings.
-"""
+"""Test networks whose annotations cannot be evaluated."""
 
 from typing import TYPE_CHECKING
 

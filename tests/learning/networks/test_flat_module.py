@@ -1,7 +1,5 @@
 """Test that a module behind a flat vector trains as in plain PyTorch."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Test the Gram matrices of the inputs of layers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Test networks from MONAI, timm and torchvision."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test adding caveats to the card of a model file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

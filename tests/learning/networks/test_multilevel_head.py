@@ -1,7 +1,5 @@
 """Test the head that pools features from every layer group."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Test backbones of timm, transformers and torchvision against the libraries themselves."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

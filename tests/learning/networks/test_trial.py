@@ -1,7 +1,5 @@
 """Test that common mistakes and idioms in custom networks are handled or rejected."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

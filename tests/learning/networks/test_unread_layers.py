@@ -1,7 +1,5 @@
 """Test that the layers which the head does not read are not computed, trained or sent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

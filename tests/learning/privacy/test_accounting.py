@@ -1,7 +1,5 @@
 """Test the Renyi accountant against Google's dp-accounting and numerical integration."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Test the sensitivity and the noise of DP-SGD steps."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

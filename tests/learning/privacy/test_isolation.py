@@ -1,7 +1,5 @@
 """Attack the bound on one patient's influence with real networks that mix their patients."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Test that differencing the releases of class statistics cannot isolate a few patients."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Test the feature cache of tasks other than classification."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

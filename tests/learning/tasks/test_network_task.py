@@ -1,7 +1,5 @@
 """Test the defaults of `NetworkTask` for custom tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """Test the messages that Byzantine toy twins send."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test attackers that seek extra weight through their header, layers or timing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any

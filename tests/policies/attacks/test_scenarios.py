@@ -1,7 +1,5 @@
 """Test attacks and robust rules in scenarios, plans, summaries and reports."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

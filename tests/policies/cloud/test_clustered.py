@@ -1,7 +1,5 @@
 """Test that clustered FL finds planted groups, and none where there are none."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

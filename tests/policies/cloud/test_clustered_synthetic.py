@@ -1,7 +1,5 @@
 """Test that clustered FL separates two groups with opposed labels on synthetic CT."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pftl.core.params import Vector, gather_ranges, scatter_ranges

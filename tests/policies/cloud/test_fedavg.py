@@ -1,7 +1,5 @@
 """The mean of the uploads: models by samples, sums over images so that they add up."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import numpy as np

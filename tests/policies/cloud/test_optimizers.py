@@ -1,7 +1,5 @@
 """Server momentum and FedAdam: the published steps, on updates that are known."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

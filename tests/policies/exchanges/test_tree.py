@@ -1,7 +1,5 @@
 """Test the mean over a spanning tree against FedAvg, without and with faults."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Test the knowledge transfer methods against their published steps and effects."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Every view of a run shows an absence while it lasts, whether in seconds or in rounds."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

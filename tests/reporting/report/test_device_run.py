@@ -1,7 +1,5 @@
 """Test a run with simulated scanners, from the scenario to the pages."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

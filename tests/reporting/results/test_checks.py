@@ -1,7 +1,5 @@
 """Test that the findings of a run are graded, and do not contradict its headline."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pftl.core import codes, events

@@ -1,7 +1,5 @@
 """Test the device logs that a run writes, and `p2pftl twin` on a run folder."""
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the warning about a segmentation that has not learnt its training data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

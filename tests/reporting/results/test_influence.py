@@ -1,7 +1,5 @@
 """What a run says about who learnt from whom agrees with a tracer in the models."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A twin that ends behind is a finding, which the plan predicts."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

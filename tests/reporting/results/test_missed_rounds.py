@@ -1,7 +1,5 @@
 """A missed round is called scripted only if the scenario scripts it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Test the table type and its writers."""
 
-from __future__ import annotations
-
 import csv
 import io
 

@@ -1,7 +1,5 @@
 """Test the verdict on validation scores that collapse or stay at chance."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

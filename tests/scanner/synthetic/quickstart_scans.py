@@ -3,8 +3,6 @@
 python -m tests.scanner.synthetic.quickstart_scans [--out FILE]
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Sequence
 from pathlib import Path

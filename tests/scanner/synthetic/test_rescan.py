@@ -1,7 +1,5 @@
 """The physics of rescanning a stored slice."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Test that the scans installed with p2pftl are those that the quickstart would render."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Studies that arrive during a run: schedule, acquisition and use in training."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

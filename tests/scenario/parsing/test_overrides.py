@@ -1,7 +1,5 @@
 """Test --set and --variant, and the location that their errors report."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the strict YAML parser: scalar types, rejection of ambiguous input, and round trips."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

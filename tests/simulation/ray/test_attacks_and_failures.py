@@ -1,7 +1,5 @@
 """Attack the token of real runs on Ray, and kill or suspend Ray's own processes."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

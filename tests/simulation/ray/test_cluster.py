@@ -3,8 +3,6 @@
 A machine that is lost takes nobody with it for good.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections import Counter

@@ -1,7 +1,5 @@
 """Test Ray's temporary folder on machines with unusual folders."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

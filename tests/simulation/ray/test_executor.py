@@ -3,8 +3,6 @@
 Whoever is killed comes back or is named; nothing is left behind.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """Test the classes of Ray's errors and the size of its object store, without starting Ray."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from types import SimpleNamespace

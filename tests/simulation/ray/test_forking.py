@@ -1,7 +1,5 @@
 """Test the fork server without Ray: what a fork inherits, who may ask for one, and when it ends."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

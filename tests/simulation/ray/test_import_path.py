@@ -1,7 +1,5 @@
 """Test that other processes import what the driver does, and no file of the working folder."""
 
-from __future__ import annotations
-
 import json
 import os
 import pkgutil

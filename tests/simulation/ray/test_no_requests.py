@@ -1,7 +1,5 @@
 """Test that Ray sends no request to another machine, and leaves the user's home as it is."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -3,8 +3,6 @@
 Nothing here needs Ray.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from p2pftl.core.utils.resources import Gpu

@@ -1,7 +1,5 @@
 """Test a run on a cluster whose cores and GPUs are partly held by other jobs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Test a private cluster whose start fails, whose fork server dies, or that has logical GPUs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Ray keeps its token and its mode for a whole process, so each sequence runs in a new one.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@
 tests. This `app` has a single command, which passes each call on to p2pftl's.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import typer

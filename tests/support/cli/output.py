@@ -1,7 +1,5 @@
 """Normalise the output of commands."""
 
-from __future__ import annotations
-
 import re
 
 

@@ -1,7 +1,5 @@
 """Run the `p2pftl twin` commands."""
 
-from __future__ import annotations
-
 from typer.testing import CliRunner
 
 from tests.support.cli.app import app

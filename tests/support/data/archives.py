@@ -1,7 +1,5 @@
 """Check the errors of .npz archives, and locate a real archive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -3,8 +3,6 @@
 Independent of pydicom and of our own writer.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Mapping

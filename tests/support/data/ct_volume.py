@@ -1,7 +1,5 @@
 """Small CT volumes with two structures, in every format that `volumes` reads."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

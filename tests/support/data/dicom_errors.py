@@ -1,7 +1,5 @@
 """Check the errors of the DICOM data source."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

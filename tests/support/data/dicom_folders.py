@@ -1,7 +1,5 @@
 """Write and list folders of DICOM files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Write a volume and any masks in every format, with any spacing and order of the axes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

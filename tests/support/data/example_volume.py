@@ -1,7 +1,5 @@
 """A small CT volume with its mask."""
 
-from __future__ import annotations
-
 from tests.support.data.ct_volume import (
     PIXEL_MM,
     SLICE_MM,

@@ -1,7 +1,5 @@
 """Write folders and tables of images, and check their errors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Lay out one set of labelled images in the forms in which public data sets are published."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """CT series with planted spheres, and their boxes as Pascal VOC files."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Scans of one ball from many directions; where it lies is known without the code under test."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Small datasets and networks for the Python API."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Run the privacy audit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from typer.testing import CliRunner, Result

@@ -1,7 +1,5 @@
 """Build comparisons that have test predictions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Build the results of a comparison without running it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A small scenario for comparisons."""
 
-from __future__ import annotations
-
 TINY = """
 name: tiny
 seed: 4

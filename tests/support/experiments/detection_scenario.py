@@ -1,7 +1,5 @@
 """A small detection scenario."""
 
-from __future__ import annotations
-
 SCENARIO = """
 name: finding
 seed: 1

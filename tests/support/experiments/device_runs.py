@@ -1,7 +1,5 @@
 """Run the cases of `task_cases` on a chosen device."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

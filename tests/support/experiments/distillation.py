@@ -1,7 +1,5 @@
 """Twins that learn from each other by distillation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pftl.learning.config import FeatureCache, ModelSpec, TrainingConfig

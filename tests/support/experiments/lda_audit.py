@@ -1,7 +1,5 @@
 """Run and audit `gossip_lda`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

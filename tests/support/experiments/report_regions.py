@@ -1,7 +1,5 @@
 """Read the image regions of a structured report."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import highdicom

@@ -1,7 +1,5 @@
 """Build the results of a parameter sweep."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.experiments.comparison.analysis.run_results import RoundScore, RunResult

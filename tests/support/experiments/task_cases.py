@@ -1,7 +1,5 @@
 """Small scenarios for each task and policy, and prediction with their models."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

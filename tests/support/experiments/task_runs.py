@@ -1,7 +1,5 @@
 """Run one of the task cases, and read its model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Data and scenario settings for each task."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

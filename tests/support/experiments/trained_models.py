@@ -1,7 +1,5 @@
 """Train small models for the inference tests."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

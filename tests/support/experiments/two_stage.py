@@ -1,7 +1,5 @@
 """Scenarios for two-stage transfer learning."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

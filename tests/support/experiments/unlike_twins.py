@@ -1,7 +1,5 @@
 """Write a small scenario whose three twins have unlike networks, with its files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Write and train on studies that have one label each."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tiny trained models, and a store whose index is filled by hand."""
 
-from __future__ import annotations
-
 import operator
 import shutil
 from collections.abc import Callable, Iterator, Sequence

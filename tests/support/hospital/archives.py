@@ -1,7 +1,5 @@
 """An archive with faults on request, reached by C-FIND and C-MOVE or by DICOMweb."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

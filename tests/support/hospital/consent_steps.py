@@ -1,7 +1,5 @@
 """Helpers that create, accept and tamper with lung.federation."""
 
-from __future__ import annotations
-
 import hashlib
 import zipfile
 from collections.abc import Mapping

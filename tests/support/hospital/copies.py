@@ -1,7 +1,5 @@
 """Copy sites, and read what their ledgers hold."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Create and run small live federations."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@
 docs/how-to/daily-operation.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Write label tables for a site."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Release made-up patients through a site's ledger."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Change and list the members of a federation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pftl.hospital.membership.consent import list_consents

@@ -1,7 +1,5 @@
 """Run the nodes of several sites in threads of the test's process."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Nodes and gateways on loopback, all in this process, and sites with a few tiny pictures."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

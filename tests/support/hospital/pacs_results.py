@@ -1,7 +1,5 @@
 """Compute and read the results that a node sends to a PACS."""
 
-from __future__ import annotations
-
 import operator
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A site of examples/hospital whose node is watched by `tap`."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

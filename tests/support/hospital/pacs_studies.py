@@ -1,7 +1,5 @@
 """Small studies, their C-STORE, and an intake without threads whose clock is an argument."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager

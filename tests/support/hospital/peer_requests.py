@@ -1,7 +1,5 @@
 """Send requests to a peer server."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Three hospitals with the default limits, whose nodes run as `watched`."""
 
-from __future__ import annotations
-
 import itertools
 import pickle
 import sqlite3

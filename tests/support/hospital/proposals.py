@@ -1,7 +1,5 @@
 """Propose experiments, and reply to proposals."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compute PACS results for received series."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Find out from the messages of some sites which masked values, and so which images, have left."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

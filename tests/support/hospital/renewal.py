@@ -1,7 +1,5 @@
 """Renew the keys and cards of sites."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.hospital.nodes import p2pftl, read_fingerprint

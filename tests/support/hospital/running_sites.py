@@ -1,7 +1,5 @@
 """Keep nodes running, and wait for their status."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Create, configure and run a federation with one site."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Add series to a study store, and run training cycles on them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

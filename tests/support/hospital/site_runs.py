@@ -1,7 +1,5 @@
 """Create and run one site through the command line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Create and run sites whose tables name their patients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

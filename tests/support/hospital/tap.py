@@ -3,8 +3,6 @@
 `install` runs as sitecustomize. It imports nothing of p2pftl, so the node starts as it always does.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import itertools

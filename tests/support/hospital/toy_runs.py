@@ -1,7 +1,5 @@
 """Toy runs for live nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from p2pftl.topology.links import Link

@@ -1,7 +1,5 @@
 """Fixtures with three sites that have no federation yet."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Both happen in the working folder. What is written is in the clear, unlike what the node stores.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Withdraw patients from a site."""
 
-from __future__ import annotations
-
 from p2pftl.hospital.pacs.intake.withdrawal import WithdrawalCounts, withdraw_patient
 from p2pftl.hospital.pacs.store import StudyStore
 from tests.support.hospital.pacs_studies import PATIENT

@@ -1,7 +1,5 @@
 """Run a site's node without its twins, so that a test can put any file into its outbox."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Hospitals on hosts of their own, which run the commands of live mode as an operator would."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

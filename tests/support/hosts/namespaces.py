@@ -4,8 +4,6 @@ The namespaces have no names, so sessions cannot collide. Each is held by a proc
 its input closes, so nothing is left even if pytest is killed. No link leads out of the network.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """Code that records the traffic of a node."""
 
-from __future__ import annotations
-
 # As sitecustomize.py, it copies all that a process gives to TLS into a file for each connection.
 TAP = """
 import os, ssl

@@ -1,7 +1,5 @@
 """Toy classification data: a bright blob in noise, or none."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pftl.core.utils.rng import make_generator

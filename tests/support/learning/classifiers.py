@@ -1,7 +1,5 @@
 """Train and score a classifier outside a run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Networks in which one patient's images change the features of other patients."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import torch

@@ -1,7 +1,5 @@
 """Toy images for masked image modelling, with differing label sets."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pftl.core.utils.rng import make_generator

@@ -1,7 +1,5 @@
 """Small CT volumes with two structures, for tests: a ball of bone and one of fat in noise."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pftl.data.volumes.cohort import VolumeCohort

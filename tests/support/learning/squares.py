@@ -1,7 +1,5 @@
 """Toy detection data: bright and dark squares in noise."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pftl.core.utils.rng import make_generator

@@ -1,7 +1,5 @@
 """Let toy tasks, which train with NumPy, run a twin's algorithms."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Toy runs with a scripted attacker."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A small model and cohorts for the LDA head."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Random rows of a ridge problem, and their record."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pftl.gossip_lda.record import FactorRecord

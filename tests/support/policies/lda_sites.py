@@ -1,7 +1,5 @@
 """Sites with random embeddings for `gossip_lda`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import partial

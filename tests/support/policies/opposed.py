@@ -1,7 +1,5 @@
 """Two groups of twins whose labels contradict each other: no common model can be right for both."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

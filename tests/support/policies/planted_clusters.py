@@ -1,7 +1,5 @@
 """Synthetic CT with known clusters of twins."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

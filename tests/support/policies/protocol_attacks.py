@@ -1,7 +1,5 @@
 """Protocol attacks: silence, impersonation and false round numbers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Annotated
 

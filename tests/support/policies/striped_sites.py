@@ -1,7 +1,5 @@
 """Write and run sites whose ill patients have striped images."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Four `gossip_lda` sites whose labels belong to studies, given as the slices' embeddings."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

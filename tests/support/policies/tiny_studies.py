@@ -1,7 +1,5 @@
 """Studies of tiny images, with a network and an estimator for them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

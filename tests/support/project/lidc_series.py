@@ -1,7 +1,5 @@
 """Made-up series for LIDC's annotations, and a local bucket that serves them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

@@ -1,7 +1,5 @@
 """Parse the pages of the documentation."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 `python -m tests.support.reporting.department DIR` writes them; `p2pftl twin page DIR` shows them.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from dataclasses import asdict

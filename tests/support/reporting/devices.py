@@ -1,7 +1,5 @@
 """Simulated scanners for the twins of a staged run, and their device events."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

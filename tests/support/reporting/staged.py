@@ -1,7 +1,5 @@
 """Staged run: the events of twins on a ring with every kind of incident, without training."""
 
-from __future__ import annotations
-
 import random
 import struct
 import zlib

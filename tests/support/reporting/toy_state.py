@@ -1,7 +1,5 @@
 """The state that the report would have of a toy run."""
 
-from __future__ import annotations
-
 from p2pftl.core import events
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.reporting.results.run_state import RunState

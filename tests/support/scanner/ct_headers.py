@@ -3,8 +3,6 @@
 Every text holds a canary.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping, Sequence
 from pathlib import Path

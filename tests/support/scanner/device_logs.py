@@ -1,7 +1,5 @@
 """Build device logs with phantom scans."""
 
-from __future__ import annotations
-
 from p2pftl.hospital.qa.limits import QaProtocol
 from p2pftl.hospital.qa.protocol_charts import PhantomScan, record_phantom_scan
 from p2pftl.scanner.state.log import DeviceLog

@@ -1,7 +1,5 @@
 """Synthetic images of water, CatPhan and ACR phantoms with what surrounds them in a hospital."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Write and ingest phantom scans."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import date, timedelta
 from pathlib import Path

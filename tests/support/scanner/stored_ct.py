@@ -1,7 +1,5 @@
 """Small stored CT data sets of every kind, with noise that can be measured."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A scenario that sets many keys."""
 
-from __future__ import annotations
-
 RICH = {
     "topology": "{use: clusters, hospitals: 4, clusters: 2, bridges: 2}",
     "model": "{backbone: squeezenet1_1, weights: IMAGENET1K_V1}",

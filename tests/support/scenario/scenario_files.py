@@ -1,7 +1,5 @@
 """Write small scenario files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Build the text of a scenario, and the types of the scenario fixtures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Simulate a run that is interrupted and resumed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

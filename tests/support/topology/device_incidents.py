@@ -1,7 +1,5 @@
 """The classes of scanner incidents."""
 
-from __future__ import annotations
-
 from p2pftl.topology.device_incidents import (
     AirCalibration,
     Cupping,

@@ -1,7 +1,5 @@
 """Check recorded traffic against a rate, without the simulator's own bookkeeping."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

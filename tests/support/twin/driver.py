@@ -1,7 +1,5 @@
 """A minimal driver for the input and output interface of twins."""
 
-from __future__ import annotations
-
 import heapq
 from dataclasses import dataclass, field, replace
 from itertools import count, cycle

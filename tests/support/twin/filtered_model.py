@@ -1,7 +1,5 @@
 """A small model for the update filter."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pftl.core.params import ParameterLayout, Vector

@@ -1,7 +1,5 @@
 """A message from ct-02 to ct-01 over the toy layout, and its receiver."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Toy runs whose twins mirror scanners."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from p2pftl.policies.mixing import Similarity

@@ -1,7 +1,5 @@
 """Test fixed point and masks, and the rules of a contributor against a dishonest root."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import combinations
 

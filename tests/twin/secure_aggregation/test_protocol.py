@@ -1,7 +1,5 @@
 """Test the secure sum of models along a tree and at the cloud, without and with dropouts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any

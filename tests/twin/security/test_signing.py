@@ -1,7 +1,5 @@
 """Test keys, signatures and encryption of single messages."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that the update filter rejects anomalous updates, and only those."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

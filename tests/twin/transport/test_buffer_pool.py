@@ -1,7 +1,5 @@
 """Large buffers are used again, but never while something can still read them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -3,8 +3,6 @@
 What was refused leaves no trace; what is taken out comes in one order whatever order it came in.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -1,7 +1,5 @@
 """Test message validation: each defect has its error code, and no other error escapes."""
 
-from __future__ import annotations
-
 import math
 import pickle
 import sys

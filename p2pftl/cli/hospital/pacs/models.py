@@ -1,7 +1,5 @@
 """Define the commands that list and select the model that produces PACS results."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from pathlib import Path

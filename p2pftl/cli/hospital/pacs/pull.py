@@ -1,7 +1,5 @@
 """Define `p2pftl site pull`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Define `p2pftl site study`."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Annotated
 

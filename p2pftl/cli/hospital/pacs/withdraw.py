@@ -1,7 +1,5 @@
 """Define `p2pftl site withdraw`."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from typing import TYPE_CHECKING, Annotated

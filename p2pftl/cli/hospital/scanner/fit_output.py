@@ -1,7 +1,5 @@
 """Format and save the result of `p2pftl twin fit` as a part of a scenario file."""
 
-from __future__ import annotations
-
 import textwrap
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Print the results of `p2pftl twin qa` and `import`, and the unused entries of a limits file."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

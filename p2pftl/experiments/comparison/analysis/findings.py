@@ -1,7 +1,5 @@
 """Merge the findings of a comparison's runs into one list."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set

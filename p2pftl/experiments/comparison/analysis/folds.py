@@ -1,7 +1,5 @@
 """Join the folds of a cross-validation into one result, in which each patient is tested once."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import astuple, replace

@@ -1,7 +1,5 @@
 """Describe how much of the gap between local-only and pooled training a variant closes."""
 
-from __future__ import annotations
-
 from p2pftl.experiments.comparison.analysis.statistics import Ratio
 
 

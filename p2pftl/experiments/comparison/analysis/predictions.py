@@ -1,7 +1,5 @@
 """Read the test predictions that the twins of a finished run recorded."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Read the results of one finished run from its summary and events."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Estimate what each site gains over training alone, where `data.labelled_patients` is set."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

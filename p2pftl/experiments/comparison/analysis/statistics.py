@@ -12,8 +12,6 @@ A verdict other than "undecided" needs a corrected p below `ALPHA`, and either `
 cross-validation. Each method is cited where it is used. See also docs/reference/scores.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

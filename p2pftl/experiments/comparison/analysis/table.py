@@ -3,8 +3,6 @@
 A row has the mean with its interval, the difference to the baseline and the verdict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

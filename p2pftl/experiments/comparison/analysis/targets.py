@@ -1,7 +1,5 @@
 """Measure how long each variant takes to reach a target score."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

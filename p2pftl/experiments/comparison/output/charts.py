@@ -1,7 +1,5 @@
 """Draw the two kinds of chart that only comparisons have: curves and means of variants."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

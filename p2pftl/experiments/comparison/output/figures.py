@@ -4,8 +4,6 @@ The chart data are saved next to the report. Recomputing them from the runs coul
 figures, because the report depends on options and omits runs of an earlier scenario.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from bisect import bisect_right

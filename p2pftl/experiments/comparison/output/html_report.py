@@ -1,7 +1,5 @@
 """Render compare.html from the template comparison/page.html."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean

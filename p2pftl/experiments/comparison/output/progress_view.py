@@ -1,7 +1,5 @@
 """Show the progress of a comparison: a live table on a terminal, else one line per run."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Write the files of a comparison, and print its result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace

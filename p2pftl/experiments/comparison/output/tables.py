@@ -1,7 +1,5 @@
 """Build a comparison's tables for the HTML report, for papers and for the terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 from statistics import fmean

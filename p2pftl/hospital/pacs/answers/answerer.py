@@ -1,7 +1,5 @@
 """Create and queue a PACS result for each series that does not have one yet."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import threading

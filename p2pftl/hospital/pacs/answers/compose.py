@@ -1,7 +1,5 @@
 """Run the model on one series and encode the PACS result, in the PyTorch process."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Open DICOM associations (connections) to a PACS, to send results or fetch studies."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Send queued results to the PACS by C-STORE, retrying while the PACS is unavailable."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from contextlib import suppress

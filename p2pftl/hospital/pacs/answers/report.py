@@ -1,7 +1,5 @@
 """Encode a prediction as a DICOM structured report (SR), following PS3.16 TID 1500."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

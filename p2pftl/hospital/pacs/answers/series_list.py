@@ -1,7 +1,5 @@
 """Choose the series number and description under which a viewer lists a PACS result."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Collection, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Run the background threads that create PACS results and send them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

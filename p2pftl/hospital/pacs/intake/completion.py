@@ -12,8 +12,6 @@ Each experiment then applies its own `data.series`. The view `cohort` shows an e
 the state `unselected`.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

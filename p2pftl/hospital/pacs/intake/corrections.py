@@ -5,8 +5,6 @@ the originals and the unsent results. The series gets a new result only after al
 arrived under the new identity.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable
 from contextlib import suppress

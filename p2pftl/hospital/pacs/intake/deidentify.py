@@ -10,8 +10,6 @@ every other person name, date, time, free text, binary block and UID that the st
 define. Only the texts in `_NEEDED_TEXTS` are kept. Pixel data are copied byte for byte.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import cache
 from io import BytesIO

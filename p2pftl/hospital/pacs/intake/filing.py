@@ -4,8 +4,6 @@ A file is removed from the inbox last, and every earlier step can be repeated, s
 nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Sequence, Set

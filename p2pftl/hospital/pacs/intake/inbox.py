@@ -3,8 +3,6 @@
 An object's metadata is encoded in its file name, so one atomic rename stores both.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

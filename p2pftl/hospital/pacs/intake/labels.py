@@ -1,7 +1,5 @@
 """Mirror the hospital's label table into the site's database, under pseudonyms."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

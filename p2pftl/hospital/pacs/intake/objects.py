@@ -1,7 +1,5 @@
 """Classify a received DICOM object by its header."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from io import BytesIO
 from typing import Literal

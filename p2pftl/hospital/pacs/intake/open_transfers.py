@@ -4,8 +4,6 @@ Each transfer in progress has an empty marker file in pacs/transfers, named afte
 and the series' pseudonym.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from p2pftl.core.utils.atomic_write import sync_folder

@@ -1,7 +1,5 @@
 """Count refused or discarded DICOM objects, and log them with a rate limit."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter, defaultdict, deque

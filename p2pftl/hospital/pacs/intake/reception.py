@@ -1,7 +1,5 @@
 """Accept or refuse each DICOM C-STORE request, and queue the accepted objects."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ A rejection note is a Key Object Selection document with one of four titles. It 
 IHE profile Imaging Object Change Management (IOCM).
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from p2pftl.data.dicom.elements import DicomElements

@@ -3,8 +3,6 @@
 The rules are kept in the index, because a node also files what is pulled for another experiment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 

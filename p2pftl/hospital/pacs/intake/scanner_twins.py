@@ -1,7 +1,5 @@
 """Update the scanners' digital twins from received files, and publish their status."""
 
-from __future__ import annotations
-
 import shlex
 import sqlite3
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Run a node's DICOM receiver and intake worker in background threads."""
 
-from __future__ import annotations
-
 import sqlite3
 import tempfile
 import threading

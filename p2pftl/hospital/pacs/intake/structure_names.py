@@ -1,7 +1,5 @@
 """Remove identifying text from hand-typed region and segment names (PS3.15 E.3.5)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Delete a patient's data from a site's store, whether or not the node is running."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Iterable, Set

@@ -1,7 +1,5 @@
 """Process the inbox: store objects, update scanner twins, finish studies, import labels."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

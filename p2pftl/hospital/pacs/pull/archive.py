@@ -4,8 +4,6 @@ Each reply is whole, partial (`ReplyIncomplete`), a temporary refusal (`ArchiveB
 one (`RequestFailed` for one request, E646 for all).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, Protocol

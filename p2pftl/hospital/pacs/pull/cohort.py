@@ -1,7 +1,5 @@
 """Read the table of studies to pull, and write the list of missing studies."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """Query a DICOM archive by C-FIND, and retrieve series to this node by C-MOVE."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Pass pulled studies to the inbox, and wait for the intake to process them."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping

@@ -3,8 +3,6 @@
 All progress is stored in the site's database, so running an interrupted pull again resumes it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Repeat a request to an archive as long as its kind of failure gives hope."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

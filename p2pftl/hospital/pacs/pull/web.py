@@ -1,7 +1,5 @@
 """Query a DICOMweb archive by QIDO-RS, and fetch its series by WADO-RS."""
 
-from __future__ import annotations
-
 import logging
 import re
 import ssl

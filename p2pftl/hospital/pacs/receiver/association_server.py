@@ -4,8 +4,6 @@ pynetdicom spends milliseconds and two threads on each connection, so a flood of
 would stall it. Requires the extra `hospital`.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

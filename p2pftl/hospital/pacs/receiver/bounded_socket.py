@@ -4,8 +4,6 @@ pynetdicom reads a protocol data unit (PDU) of any announced length, up to 4 GB,
 event handler. It also reads from a peer that it has rejected, and queues any number of messages.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

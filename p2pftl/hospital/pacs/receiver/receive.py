@@ -6,8 +6,6 @@ listens on the loopback address by default. Any other address requires a list of
 (AE titles). Requires the extra `hospital` (pynetdicom).
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import socket

@@ -4,8 +4,6 @@ pynetdicom has a switch for this, but it acts on the whole process, and takes th
 transfer syntax even if that is lossy. Needs the extra `hospital`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Join a twin's sent answers with their current labels, and score them over time."""
 
-from __future__ import annotations
-
 import json
 import math
 import sqlite3

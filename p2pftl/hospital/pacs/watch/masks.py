@@ -4,8 +4,6 @@ A sent SEG names its patient, and is not kept. The model that made it therefore 
 de-identified copy again, and only the Dice is stored.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Stop a model whose answers fall short, and lift the stop if the labels are corrected."""
 
-from __future__ import annotations
-
 import math
 import sqlite3
 from collections import Counter, defaultdict

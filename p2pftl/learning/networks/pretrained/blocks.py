@@ -1,7 +1,5 @@
 """Divide a backbone into blocks, and choose the blocks whose outputs feed the head."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 import torch

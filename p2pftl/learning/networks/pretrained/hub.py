@@ -4,8 +4,6 @@ Only config.json, preprocessor_config.json and model.safetensors are ever fetche
 code. This module imports torch only for the names of torchvision.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

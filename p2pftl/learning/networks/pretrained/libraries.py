@@ -4,8 +4,6 @@ A configuration is untrusted: it may come with a model file or a federation. It 
 installed architectures and their sizes, but cannot make a library fetch, read or run anything.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """A pretrained backbone with a new linear head, for CT slices and volumes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress

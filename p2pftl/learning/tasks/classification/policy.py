@@ -3,8 +3,6 @@
 This module imports no torch, so that reading a scenario is fast.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The learner that trains and evaluates one twin's image classifier."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

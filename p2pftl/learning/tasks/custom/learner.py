@@ -1,7 +1,5 @@
 """The learner that scores a twin's network with the user's function `evaluate`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Sample training crops for a detector, since small findings are sparse in whole images."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

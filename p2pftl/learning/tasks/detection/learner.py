@@ -1,7 +1,5 @@
 """The learner for object detection, with its training objective and score threshold."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import UserDict, deque
 from collections.abc import Mapping

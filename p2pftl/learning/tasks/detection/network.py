@@ -15,8 +15,6 @@ https://arxiv.org/abs/1708.02002, and for the score Zhou et al. 2021,
 https://arxiv.org/abs/2103.07461.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext

@@ -8,8 +8,6 @@ over the masked pixels only.
 See Xie et al. 2022, https://arxiv.org/abs/2111.09886.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

@@ -1,7 +1,5 @@
 """Training of a common encoder by twins with different classes, each with a private head."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Area under the ROC curve, average precision and F1 of each label."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np

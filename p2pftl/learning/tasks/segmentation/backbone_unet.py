@@ -7,8 +7,6 @@ because a structure on a coarse CT grid can be only a few voxels wide.
 See Iglovikov and Shvets 2018, https://arxiv.org/abs/1801.05746.
 """
 
-from __future__ import annotations
-
 import torch
 from segmentation_models_pytorch.decoders.unet.decoder import UnetDecoder
 from torch import Tensor, nn

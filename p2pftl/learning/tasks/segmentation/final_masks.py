@@ -1,7 +1,5 @@
 """Segment each volume only once with a final model."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterator
 from dataclasses import replace

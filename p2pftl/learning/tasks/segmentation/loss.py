@@ -9,8 +9,6 @@ of that site the probabilities 0.2 (background), 0.1 (heart) and 0.7 (lung), the
 See Shi et al. 2021, https://arxiv.org/abs/2007.03868.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn.functional import one_hot

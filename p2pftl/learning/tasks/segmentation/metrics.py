@@ -1,7 +1,5 @@
 """Dice, HD95 and lesion-wise metrics, on the original voxels against the original masks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from functools import reduce

@@ -8,8 +8,6 @@ of the input.
 See Ronneberger, Fischer and Brox 2015, https://arxiv.org/abs/1505.04597.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import torch

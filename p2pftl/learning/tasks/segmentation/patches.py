@@ -1,7 +1,5 @@
 """Training patches of CT volumes, most of them around a structure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Draw the outlines of true and predicted segmentation masks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

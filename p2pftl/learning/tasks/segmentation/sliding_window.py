@@ -7,8 +7,6 @@ likely class. Open at any time are one row of windows and, in 3D, the slices in 
 windows overlap.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Catalogue of a run's figures by name, built from the data of its report."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

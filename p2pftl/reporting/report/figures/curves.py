@@ -1,7 +1,5 @@
 """Draw learning curves as line charts."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Build the figures for the scanner pages and for `p2pftl figures`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

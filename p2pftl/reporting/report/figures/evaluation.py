@@ -1,7 +1,5 @@
 """Charts of a model on the test set: ROC, precision and recall, calibration, and FROC."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

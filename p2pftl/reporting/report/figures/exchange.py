@@ -1,7 +1,5 @@
 """Build figures of a run's communication: topology, traffic, merge weights and timeline."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Render charts in a common style, as inline SVG, image files or data tables."""
 
-from __future__ import annotations
-
 import html
 import io
 import re

@@ -1,7 +1,5 @@
 """The share of a model's decisions that flip as one scan setting changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

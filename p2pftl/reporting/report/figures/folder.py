@@ -4,8 +4,6 @@
 These files are removed when the results change. Files that the user added or edited are kept.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from pathlib import Path

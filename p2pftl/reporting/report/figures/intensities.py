@@ -1,7 +1,5 @@
 """The intensity histograms of the twins' images."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

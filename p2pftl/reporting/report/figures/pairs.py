@@ -1,7 +1,5 @@
 """Heat maps of classes or participants, and the network graph."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Collection, Iterator, Mapping, Sequence

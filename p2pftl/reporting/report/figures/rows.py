@@ -1,7 +1,5 @@
 """Charts with a row for each participant: final scores, stacked bars and timelines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple

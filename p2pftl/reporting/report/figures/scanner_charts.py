@@ -4,8 +4,6 @@ Time is measured in device days for a simulated scanner, and in days since 1970 
 (`dated`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Report whether each site benefits from the federation, and from which peers it learns."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Build tables of an object detector's test results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Build the report of `p2pftl evaluate`, reusing the test sections of the run report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path

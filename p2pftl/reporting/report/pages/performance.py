@@ -1,7 +1,5 @@
 """Build tables of test results, overall and by class, subgroup or structure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Build tables of a run's privacy cost, topology, messages, refusals and settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

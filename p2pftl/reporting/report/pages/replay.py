@@ -4,8 +4,6 @@ Times are in steps of the slider, and participants are indices into `nodes`. The
 each step, unless the run exceeds the limits below. These keep the data of 1,000 twins under 1 MB.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Write the self-contained HTML report of a run, and one page per scanner."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from importlib.resources import files
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tell what a scenario scripted, and what came of it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from p2pftl.core.findings import Level, select_findings

@@ -1,7 +1,5 @@
 """Build the opening of a segmentation report: Dice for each structure, and contours."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import fmean
 

@@ -1,7 +1,5 @@
 """Build the tables that have one row per twin: results, data and federation sites."""
 
-from __future__ import annotations
-
 import io
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Build the report's opening summary: model quality and gain from exchange."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Present the result of `p2pftl what-if`, for its page and for the terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

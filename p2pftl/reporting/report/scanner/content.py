@@ -1,7 +1,5 @@
 """Scanner page content shared by run reports and `p2pftl twin watch`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

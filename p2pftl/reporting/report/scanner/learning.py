@@ -1,7 +1,5 @@
 """Summarise how a scanner's condition affected training, for the scanner's page."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Build the scanner sections of a run report, and write a page for each scanner."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 

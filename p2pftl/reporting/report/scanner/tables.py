@@ -1,7 +1,5 @@
 """Build the tables for scanner pages and the scanner overview."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from p2pftl.reporting.results.formatting import NO_VALUE, format_difference, format_metric

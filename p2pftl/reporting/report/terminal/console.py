@@ -1,7 +1,5 @@
 """Console for all terminal views, based on rich."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

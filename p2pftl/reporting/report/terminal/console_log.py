@@ -1,7 +1,5 @@
 """Log the progress of a run as plain ASCII lines: one per round and one per incident."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter

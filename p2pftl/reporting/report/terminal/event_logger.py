@@ -1,7 +1,5 @@
 """Log the events of a run with the same wording as the terminal views."""
 
-from __future__ import annotations
-
 import logging
 
 from p2pftl.core import events

@@ -1,7 +1,5 @@
 """Show a continuously updated view of a run in the terminal."""
 
-from __future__ import annotations
-
 import textwrap
 import threading
 import time

@@ -1,7 +1,5 @@
 """Print the plan of a run: graph, data, model, predicted cost and incidents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A terminal gets one line that is redrawn and then erased. A pipe or a file gets 
 live view redraws itself continuously, so nothing is shown beside it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The table of the twins in the live view."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

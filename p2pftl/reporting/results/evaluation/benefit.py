@@ -1,7 +1,5 @@
 """Compare each site's final model with its local model on that site's test patients."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -19,8 +19,6 @@ an AUROC of 0.77. If the model's gap is 2.0 overall but 1.5 within each site, it
 With more than two classes, each statistic is the maximum over the one-vs-rest problems.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 

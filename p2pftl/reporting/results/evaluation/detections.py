@@ -10,8 +10,6 @@ sampling unit. Each estimate carries the influence of each patient (see `core.in
 also allows paired comparisons of models on the same images.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence

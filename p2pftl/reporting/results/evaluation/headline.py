@@ -13,8 +13,6 @@ Classifiers are judged by the AUROC, which does not depend on a threshold, and o
 leading metric.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace

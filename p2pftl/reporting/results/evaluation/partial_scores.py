@@ -1,7 +1,5 @@
 """Collect a run's metrics by test patient and by part, such as the anatomical structure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The test set of a run, and the predictions of the twins' final models for it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property

@@ -14,8 +14,6 @@ ROC curves of several models or sites are averaged vertically, as in Fawcett (20
 introduction to ROC analysis", https://doi.org/10.1016/j.patrec.2005.10.010.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence

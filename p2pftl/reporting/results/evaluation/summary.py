@@ -3,8 +3,6 @@
 Per-image predictions stay in memory. Only counts, rates and curves are written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any

@@ -4,8 +4,6 @@ Times are virtual seconds, negative before the start of the run, and device days
 installation of the scanner. A real scanner has POSIX times, and its days count from 1970.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Mapping
 from dataclasses import dataclass, field

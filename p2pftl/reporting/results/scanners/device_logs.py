@@ -4,8 +4,6 @@
 `p2pftl twin verify` can check their chain of hashes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The current state of the scanners behind the twins, computed from device events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Collect the data for the page and figures of a simulated or monitored scanner."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

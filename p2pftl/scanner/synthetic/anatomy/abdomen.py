@@ -5,8 +5,6 @@ midline below the heart, the stomach is under the left dome of the diaphragm, an
 behind the stomach against the ribs.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Body measurements of a synthetic patient, to which all organs are scaled."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Literal

@@ -5,8 +5,6 @@ consolidation (with air bronchograms), or both. A nodule is a ball with lobes or
 part-solid, ground-glass or calcified.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """Organs between the lungs: great vessels, airways, oesophagus and heart."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ a slice, or an array with one level per point. So vessels and lesions are placed
 that are painted.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

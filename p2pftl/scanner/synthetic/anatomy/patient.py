@@ -1,7 +1,5 @@
 """A synthetic patient, from which axial slices can be rendered at any level."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Render axial slices of a synthetic patient, without noise."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

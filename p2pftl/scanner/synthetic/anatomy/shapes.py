@@ -1,7 +1,5 @@
 """Shapes as signed distances in mm (negative inside), and the canvas on which they are painted."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Random textures as continuous fields in the space of the patient, for any image size."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache
 

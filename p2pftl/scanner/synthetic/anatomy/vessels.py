@@ -8,8 +8,6 @@ are represented as chains of overlapping spheres, called *beads*.
 Reference: Tawhai et al., J Appl Physiol 2004.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The chest wall: skin, fat, muscles, ribs, spine, sternum and scapulae, and the patient table."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

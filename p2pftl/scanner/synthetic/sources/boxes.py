@@ -1,7 +1,5 @@
 """Synthetic lesions with exact boxes, in CT or radiographs (data source `synthetic_boxes`)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal

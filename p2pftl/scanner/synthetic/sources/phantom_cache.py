@@ -6,8 +6,6 @@ files, so a partly written case is detected and rendered again. The same case al
 bytes, so concurrent processes need no lock.
 """
 
-from __future__ import annotations
-
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Mapping, Sequence

@@ -5,8 +5,6 @@ stored under the name of its cache folder, which is a hash of its seed and setti
 or scanner is therefore rendered. tests/scanner/synthetic/quickstart_scans.py writes the archive.
 """
 
-from __future__ import annotations
-
 import json
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Synthetic thorax slices with per-slice targets (data source `synthetic_slices`)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Synthetic thorax CT, scanned by the simulated scanner of each twin (source `synthetic_ct`)."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace

@@ -1,7 +1,5 @@
 """Synthetic thorax volumes with exact masks (data source `synthetic_volumes`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, ClassVar, Literal

@@ -1,7 +1,5 @@
 """Start and stop the fork server, and tell it which modules to import."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -10,8 +10,6 @@ The late modules are imported in the environment of the first client. Ray needs 
 reads the job's id and whether to demand a token when it is imported.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import io

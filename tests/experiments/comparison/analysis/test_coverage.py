@@ -1,7 +1,5 @@
 """Test the coverage of confidence intervals and the false positive rate of comparisons."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

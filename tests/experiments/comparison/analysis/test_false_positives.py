@@ -1,7 +1,5 @@
 """How often a comparison finds a difference between two methods that are equally good."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

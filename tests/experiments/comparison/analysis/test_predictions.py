@@ -1,7 +1,5 @@
 """Test metrics and confidence intervals from recorded predictions, per image and per patient."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A grid over `data.labelled_patients` reports each site's gain over training alone."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Test the tables and the HTML report of a comparison, with fabricated run results."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

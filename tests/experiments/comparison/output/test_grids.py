@@ -2,8 +2,6 @@
 curves in each drawing.
 """
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Results by structure, with intervals over the test patients."""
 
-from __future__ import annotations
-
 import csv
 import io
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """SCAFFOLD, FedProx and bfloat16 combine with other tasks and transfer policies."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Test object detection from scenario to report, and its invalid settings."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test knowledge distillation between twins in whole runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

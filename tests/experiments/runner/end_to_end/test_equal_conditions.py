@@ -1,7 +1,5 @@
 """Test that methods and their baselines are evaluated under equal conditions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Check the evaluation of a run against `predict` and scikit-learn."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

@@ -1,7 +1,5 @@
 """Test LDA and SCAFFOLD, which extend the parameter vector, in whole runs."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Run every task on a stand-in for a GPU, and compare with the CPU. `tests/gpu` uses a real one."""
 
-from __future__ import annotations
-
 import inspect
 import mmap
 import re

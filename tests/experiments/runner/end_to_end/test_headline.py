@@ -1,7 +1,5 @@
 """Check that every output shows the same headline, and that scikit-learn confirms its value."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

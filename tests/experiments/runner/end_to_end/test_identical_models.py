@@ -1,7 +1,5 @@
 """Test that twins with identical models are tested once, with unchanged results."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

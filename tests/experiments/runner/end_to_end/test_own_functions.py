@@ -1,7 +1,5 @@
 """Test custom losses, augmentations and metrics in whole runs."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Test Def-KT against averaging on two groups of twins with contradictory labels."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Test runs on a pretrained backbone: saved models, exports, feature cache and downloads."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import zipfile

@@ -1,7 +1,5 @@
 """Test DP-SGD on Ray: the same digest, and a privacy budget that survives a kill."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

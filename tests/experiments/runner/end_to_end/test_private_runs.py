@@ -1,7 +1,5 @@
 """Test DP-SGD in whole runs: budget, reporting and invalid settings."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

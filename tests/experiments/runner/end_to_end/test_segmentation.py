@@ -1,7 +1,5 @@
 """Test segmentation from scenario to report."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test multi-label classification and regression from scenario to report."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Test two-stage transfer learning (`source:`) from scenario to report."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """Test the universal encoder in whole runs: pretraining, private heads and RegMean."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run twins that differ in network and training, and exchange predictions on public images."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The kind of partition decides which test set leads, and a verdict that differs is shown."""
 
-from __future__ import annotations
-
 import re
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Learn from one label for each study, whose finding shows in few slices."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the prediction reports (DICOM SR and SEG) that are made for complete series."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

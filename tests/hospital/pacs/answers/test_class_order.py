@@ -1,7 +1,5 @@
 """Tables, exports and reports name the right class if the classes are in no alphabetical order."""
 
-from __future__ import annotations
-
 import csv
 import json
 from pathlib import Path

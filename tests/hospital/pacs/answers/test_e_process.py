@@ -1,7 +1,5 @@
 """The sequential test stops few honest models and most failing ones, in simulated label streams."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from itertools import product

@@ -1,7 +1,5 @@
 """Test the delivery of predictions to the PACS, with faults and a simulated clock."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import gc

@@ -1,7 +1,5 @@
 """Sent answers are compared with later labels, and a failing model stops."""
 
-from __future__ import annotations
-
 import json
 import operator
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Fixtures for tests of nodes that receive studies, each in a process of its own."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

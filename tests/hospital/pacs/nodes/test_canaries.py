@@ -1,7 +1,5 @@
 """Test that planted patient identifiers never leave the folder pacs/identified."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from copy import deepcopy

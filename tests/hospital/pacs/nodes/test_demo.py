@@ -1,7 +1,5 @@
 """The demo of examples/hospital as a whole."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

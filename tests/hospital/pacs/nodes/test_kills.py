@@ -1,7 +1,5 @@
 """A node that is killed again and again while studies arrive."""
 
-from __future__ import annotations
-
 import json
 import random
 import signal

@@ -1,7 +1,5 @@
 """From the scanner through Orthanc to a node, and its answers back into Orthanc."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

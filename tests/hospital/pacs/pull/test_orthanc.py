@@ -1,7 +1,5 @@
 """`p2pftl site pull` against Orthanc, with a kill on the way."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from contextlib import ExitStack

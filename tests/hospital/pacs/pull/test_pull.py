@@ -1,7 +1,5 @@
 """Pulling a cohort into the intake, by both protocols."""
 
-from __future__ import annotations
-
 import copy
 import json
 import logging

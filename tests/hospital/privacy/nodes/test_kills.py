@@ -1,7 +1,5 @@
 """Three sites with privacy and a secure sum, killed again and again in the middle of a sum."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Four sites with Orthanc follow the guide: chests, then heads, then chests again."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Three nodes go through an upgrade, and one is restored from a backup that lacks its release."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """Continuous learning with privacy and a secure sum, from the studies to the answers."""
 
-from __future__ import annotations
-
 import pytest
 from safetensors.numpy import load_file
 

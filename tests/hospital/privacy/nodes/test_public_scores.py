@@ -1,7 +1,5 @@
 """Three sites that receive studies by DICOM measure the public model's AUROC."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

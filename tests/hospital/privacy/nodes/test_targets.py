@@ -1,7 +1,5 @@
 """`gossip_lda` for several labels and for regression, from the label table to the PACS."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Four private sites with folders, of which one is off for a long time, is late or declines."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

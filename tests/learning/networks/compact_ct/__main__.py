@@ -3,8 +3,6 @@
 python -m tests.learning.networks.compact_ct [--out FOLDER]
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import subprocess

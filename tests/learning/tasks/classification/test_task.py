@@ -1,7 +1,5 @@
 """Test classification with arriving and withdrawn studies, and a changed scanner."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

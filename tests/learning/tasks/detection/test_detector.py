@@ -1,7 +1,5 @@
 """Test the detector's defaults, backbones, crops and losses."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

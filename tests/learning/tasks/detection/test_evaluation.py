@@ -1,7 +1,5 @@
 """Test matching, FROC analysis, thresholds and their intervals."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

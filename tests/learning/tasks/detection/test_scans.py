@@ -1,7 +1,5 @@
 """Test the scores, the threshold and the training batches of a detector on whole scans."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Test that multi-label loss and metrics ignore unknown labels."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

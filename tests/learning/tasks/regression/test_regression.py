@@ -1,7 +1,5 @@
 """Test regression: standardised targets, and metrics in the original unit."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test the U-Net whose encoder is a pretrained backbone."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test knowledge distillation for segmentation with partial labels."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test local training for segmentation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Scanners in the live view, the plain lines and the report's pages."""
 
-from __future__ import annotations
-
 import io
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Summary, report and terminal views of live runs, from hand-made events."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the comparison of each site's final model with its local model."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

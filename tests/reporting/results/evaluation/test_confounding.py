@@ -1,7 +1,5 @@
 """Test the warning that labels are confounded with the site."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Compare the scores and curves of a classifier with those of scikit-learn."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

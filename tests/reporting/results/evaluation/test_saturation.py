@@ -1,7 +1,5 @@
 """Probabilities that round to 0 or 1 do not change the AUROC."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch
