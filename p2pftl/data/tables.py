@@ -4,7 +4,6 @@ Every table of a user is read by `read_table`. No cell changes how another cell 
 for single values are in `cells`.
 """
 
-import codecs
 import csv
 import io
 import re
@@ -17,6 +16,7 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.core.utils.text_files import decode_text
 from p2pftl.data.archives import find_archive, open_file
 from p2pftl.data.cells import is_missing, strip_zero_decimals
 from p2pftl.data.column_aliases import SPLIT_NAMES, is_alias, simplify_column_name
@@ -128,7 +128,7 @@ def read_table(name: str, *, allow_ragged: bool = False, has_header: bool = True
     Raises:
         DataError: E301, E307, E308 or E334
     """
-    text, warnings = _decode_text(_read_bytes(name), name)
+    text, warnings = _read_text(name)
     text, header, delimiter = _find_header(text)
     lines, line_break = _split_cells(text, delimiter, name)
     if lines and not has_header:
@@ -171,7 +171,7 @@ def read_table_text(name: str) -> tuple[str, str]:
     Raises:
         DataError: E301, E307, E308 or E334
     """
-    text, _, delimiter = _find_header(_decode_text(_read_bytes(name), name, errors="replace")[0])
+    text, _, delimiter = _find_header(decode_text(_read_bytes(name)).text)
     return text, delimiter
 
 
@@ -243,29 +243,19 @@ def _read_bytes(name: str) -> bytes:
     raise problem
 
 
-def _decode_text(
-    raw: bytes, name: str, errors: str = "strict"
-) -> tuple[str, tuple[DataWarning, ...]]:
+def _read_text(name: str) -> tuple[str, tuple[DataWarning, ...]]:
+    raw = _read_bytes(name)
     if raw.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):  # signatures of .xlsx and .xls
         problem = "the table is a spreadsheet, not CSV"
         raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=_SAVE_AGAIN)
-    has_mark = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    with suppress(UnicodeDecodeError):
-        return raw.decode("utf-16", errors) if has_mark else raw.decode("utf-8-sig"), ()
-    with suppress(UnicodeDecodeError):
-        guess = f"the table is read as Windows-1252; if names look wrong, {_SAVE_AGAIN}"
-        lines = raw.removeprefix(codecs.BOM_UTF8).splitlines(keepends=True)
-        text = "".join(_decode_line(line, errors) for line in lines)
-        return text, (GuessedEncodingWarning(codes.INVALID_MANIFEST, guess),)
-    problem = "the table has an unknown encoding"
-    raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=_SAVE_AGAIN)
-
-
-def _decode_line(line: bytes, errors: str) -> str:
-    """Decode a line alone, so that a line in another encoding changes no other patient's ID."""
-    with suppress(UnicodeDecodeError):
-        return line.decode()
-    return line.decode("cp1252", errors)
+    text, guessed_line = decode_text(raw)
+    if not guessed_line:
+        return text, ()
+    if "\N{REPLACEMENT CHARACTER}" in text:
+        problem = "the table has an unknown encoding"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=_SAVE_AGAIN)
+    guess = f"the table is read as Windows-1252; if names look wrong, {_SAVE_AGAIN}"
+    return text, (GuessedEncodingWarning(codes.INVALID_MANIFEST, guess),)
 
 
 def _split_cells(

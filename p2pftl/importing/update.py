@@ -12,6 +12,7 @@ from p2pftl.core.formats.imports import PatientAnswer
 from p2pftl.core.formats.scenarios import SCENARIO, find_scenario_number
 from p2pftl.core.formats.sites import SITE_SETTINGS
 from p2pftl.core.formats.stored_format import find_number
+from p2pftl.core.utils.text_files import decode_text
 from p2pftl.data.import_record import is_imported
 from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.importing.case_files import (
@@ -166,7 +167,7 @@ def _import_section(
     if key_path[0] == "data" and not section.get("structures"):
         missing = (key for key in ("structures", "complete", "exif") if not section.get(key))
         changes |= {key: data.keys[key] for key in missing if key in data.keys}
-    text = file.read_text("utf-8-sig")
+    text = decode_text(file.read_bytes()).text.replace("\r\n", "\n")
     for key, value in changes.items():
         text = set_key(text, key_path, key, value)
     change = update_cases(data, case_file, options, choice, patients)

@@ -16,6 +16,7 @@ import networkx as nx
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, TopologyError
+from p2pftl.core.utils.text_files import decode_text
 from p2pftl.data.cells import parse_value
 from p2pftl.data.tables import TABLE_SUFFIXES, Table, read_table
 from p2pftl.topology.conversion import convert_graph, name_twins
@@ -87,15 +88,20 @@ def _read_edge_table(path: str) -> Iterator[Edge]:
 
 def _read_edge_list(path: str) -> Iterator[Edge]:
     """Parse each line separately, because networkx skips short lines and names no line."""
-    for number, line in enumerate(read_topology_file(path).splitlines(), 1):
+    content, guessed_line = decode_text(read_topology_file(path))
+    if guessed_line:
+        where = f"{path}:{guessed_line}"
+        fix = "save the file as plain UTF-8 text"
+        raise TopologyError(codes.INVALID_GRAPHML, "the line is not UTF-8", where=where, fix=fix)
+    for number, line in enumerate(content.splitlines(), 1):
         where = f"{path}:{number}"
         try:
-            if not (text := line.decode("utf-8-sig").partition("#")[0].strip()):
+            if not (text := line.partition("#")[0].strip()):
                 continue
             ((source, target, attributes),) = nx.parse_edgelist([text]).edges(data=True)
         except TypeError, ValueError:
             problem = "the line is not an edge"
-            fix = "write `a b` or `a b {'latency': 0.2}`, in UTF-8"
+            fix = "write `a b` or `a b {'latency': 0.2}`"
             raise TopologyError(codes.INVALID_GRAPHML, problem, where=where, fix=fix) from None
         yield Edge(source, target, attributes, where)
 

@@ -346,8 +346,8 @@ def test_scenario_accepts_cloud_incidents_when_cloud_is_configured(write: Write)
         ("just text", "E104", "a single value"),
         (text() + "x:\n\ty: 1\n", "E105", "tab"),
         (text() + "---\n" + text(), "E106", "second document"),
-        (b"name: \xff\xfe\n", "E107", "byte 6"),
-        ("name: x".encode("utf-16"), "E107", "UTF-8"),
+        (b"name: \xff\xfe\n", "E107", "not UTF-8"),
+        ("name: x".encode("utf-16-le"), "E107", "U+0000"),
         (b"name: a\x00b\n", "E107", "U+0000"),
         (text() + "rounds: 6\n", "E108", "rounds is written twice"),
         (text() + "x: &a [*a]\n", "E114", "contains itself"),
@@ -409,8 +409,9 @@ def test_unreadable_scenario_file_error_includes_errno(write: Write) -> None:
         load_scenario(path)
 
 
-def test_load_scenario_accepts_bom_and_crlf(write: Write) -> None:
-    assert load_scenario(write(b"\xef\xbb\xbf" + text().replace("\n", "\r\n").encode())).rounds == 5
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_load_scenario_accepts_bom_and_crlf(write: Write, encoding: str) -> None:
+    assert load_scenario(write(text().replace("\n", "\r\n").encode(encoding))).rounds == 5
 
 
 @pytest.mark.parametrize("method", [None, "gossip", "hybrid"])

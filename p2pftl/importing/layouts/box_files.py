@@ -11,6 +11,7 @@ import yaml
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.core.utils.text_files import decode_text
 from p2pftl.data.annotations import (
     MAX_CLIPPED_SHARE,
     MIN_SUSPECT_BOXES,
@@ -150,7 +151,7 @@ def _count_from_zero(box: Box) -> Box:
 
 
 def _read_text(path: Path, folder: ImageFolder) -> str:
-    return read_annotation_bytes(path, str(folder.root), _TEXT_CAP).decode("utf-8-sig", "replace")
+    return decode_text(read_annotation_bytes(path, str(folder.root), _TEXT_CAP)).text
 
 
 def _read_lines(path: Path, folder: ImageFolder) -> list[str]:

@@ -20,6 +20,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.utils.bundled_scenarios import list_bundled_scenarios
 from p2pftl.core.utils.terminal_text import CONTROL_CHARACTERS
+from p2pftl.core.utils.text_files import decode_text
 from p2pftl.scenario.parsing.scalars import Scalar, ScalarError, parse_scalar
 
 KeyPath = tuple[str | int, ...]
@@ -157,15 +158,15 @@ def _read_text(path: File) -> str:
             where=str(path),
             fix="put data into other files, and write their names into the scenario",
         )
-    try:
-        return data.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
+    text, guessed_line = decode_text(data)
+    if guessed_line:
         raise ScenarioError(
             codes.INVALID_ENCODING,
-            f"the file is not UTF-8 at byte {error.start}",
-            where=str(path),
+            "the line is not UTF-8",
+            where=f"{path}:{guessed_line}",
             fix="save the file as plain UTF-8 text",
-        ) from None
+        )
+    return text
 
 
 def _suggest_scenario(path: File) -> str:
