@@ -1,37 +1,27 @@
-"""Execute the runs of a comparison in one worker process, so that torch is imported once.
+"""Execute a run of a comparison in a worker process, which imports torch once for many runs."""
 
-Each line of the standard input is a JSON list: a log file, then the arguments of a command. The
-exit code is written to the standard output as one byte. The first failure ends the process.
-"""
-
-import json
 import os
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from p2pftl.cli.main import app
-from p2pftl.core.utils.resources import tune_own_process
-from p2pftl.experiments.comparison.process_pool import STATUSES
 from p2pftl.learning.math_settings import MathSettings
 
 
-def main() -> None:
-    """Run commands until the standard input ends."""
-    tune_own_process()
-    MathSettings.adopt_exported()
-    replies = os.dup(sys.stdout.fileno())
-    for line in sys.stdin:
-        log_file, *arguments = json.loads(line)
-        with Path(log_file).open("wb") as log:
-            for stream in (sys.stdout, sys.stderr):
-                os.dup2(log.fileno(), stream.fileno())
-        try:
-            app(arguments, prog_name="p2pftl")
-        except SystemExit as end:
-            if not isinstance(end.code, int) or end.code not in STATUSES:
-                raise
-            os.write(replies, bytes([end.code]))
+def run_command(arguments: Sequence[str], log_file: Path, settings: MathSettings) -> int:
+    """Run a command with the caller's settings of torch, and return its exit code.
 
-
-if __name__ == "__main__":
-    main()
+    From now on, all output of this process goes to `log_file`.
+    """
+    with log_file.open("wb") as log:
+        for stream in (sys.stdout, sys.stderr):
+            os.dup2(log.fileno(), stream.fileno())
+    settings.adopt()
+    try:
+        app(arguments, prog_name="p2pftl")
+    except SystemExit as end:
+        return int(end.code or 0)
+    finally:
+        sys.stdout.flush()
+    return 0

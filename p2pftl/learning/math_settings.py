@@ -9,15 +9,11 @@ the two disagree, and its compiler reads it. Both are therefore always set toget
 This module imports torch lazily, because a run's driver may not need it.
 """
 
-import json
-import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass
 from typing import Any
-
-VARIABLE = "P2PFTL_MATH_SETTINGS"
 
 
 @dataclass(frozen=True)
@@ -49,16 +45,6 @@ class MathSettings:
             torch.backends.cudnn.benchmark,
             tuple(backend.fp32_precision for backend in _list_backends()),
         )
-
-    def export(self) -> dict[str, str]:
-        """Return the environment in which `adopt_exported` finds these settings."""
-        return {VARIABLE: json.dumps(astuple(self))}
-
-    @classmethod
-    def adopt_exported(cls) -> None:
-        """Adopt the settings of the process that has started this one."""
-        *flags, precisions = json.loads(os.environ.pop(VARIABLE))
-        replace(cls(*flags), precisions=tuple(precisions)).adopt()
 
     def apply(self) -> None:
         """Give this process these settings."""

@@ -36,10 +36,10 @@ from p2pftl.core.utils.cache_folder import (
 )
 from p2pftl.core.utils.progress import track_items
 from p2pftl.core.utils.state_codec import pack_state, unpack_state
+from p2pftl.core.utils.workers import map_in_processes
 from p2pftl.data.archives import read_file_change_signature
 from p2pftl.data.cache import entry_file
 from p2pftl.data.cache.entry_file import Array
-from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.findings import CachedDataError, NotASliceError, SkipReason
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.stored_scan import Rescanner

@@ -3,22 +3,20 @@
 After an interrupt, finished runs are kept and the others can be resumed later.
 """
 
-import json
-import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import redirect_stdout, suppress
+from contextlib import redirect_stdout
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import OUTPUT_IS_LOG_VARIABLE, P2pftlError, UsageError, describe_os_error
 from p2pftl.core.plugins.trust import is_trust_granted
-from p2pftl.core.utils.import_path import export_import_path
 from p2pftl.core.utils.resources import Gpu, match_gpu_numbering
+from p2pftl.core.utils.workers import Worker, call_by_name
 from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.learning.math_settings import MathSettings
@@ -29,6 +27,7 @@ from p2pftl.simulation.reaper import start_cleanup_process
 STATUSES = {0: "done", 3: "degraded"}  # by exit code
 POLL_SECONDS = 0.1  # time between two checks of the processes
 STOP_TIMEOUT = 30.0  # seconds that an interrupted run has to write its summary
+_COMMAND = "p2pftl.cli.worker:run_command"
 
 
 @dataclass(frozen=True)
@@ -63,8 +62,8 @@ class RunProcessPool:
     lock: int
     allocator: GpuAllocator = field(default_factory=GpuAllocator)
     running: list[_RunProcess] = field(default_factory=list)
-    _idle: list[subprocess.Popen[bytes]] = field(default_factory=list)
-    _gpus: dict[subprocess.Popen[bytes], Gpu | None] = field(default_factory=dict)
+    _idle: list[Worker] = field(default_factory=list)
+    _gpus: dict[Worker, Gpu | None] = field(default_factory=dict)
 
     def execute_runs(
         self,
@@ -112,21 +111,21 @@ class RunProcessPool:
         deadline = time.monotonic() + STOP_TIMEOUT
         for run in self.running:
             try:
-                run.process.wait(max(0.1, deadline - time.monotonic()))
+                run.worker.process.wait(max(0.1, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
                 run.send_signal(signal.SIGKILL)
-                run.process.wait()
-        for process in (*self._idle, *(run.process for run in self.running)):
-            _end_worker(process)
+                run.worker.process.wait()
+        for worker in self._idle:
+            _end_worker(worker)
         self.running.clear()
         self._idle.clear()
 
     def _release(self, run: _RunProcess) -> None:
         # Do not reuse a worker after Ray or user code, which leave state behind in the process.
         if run.code in STATUSES and self.executor == "local" and not run.spec.scenario.files:
-            self._idle.append(run.process)
+            self._idle.append(run.worker)
         else:
-            _end_worker(run.process)
+            _end_worker(run.worker)
 
     @property
     def _running_specs(self) -> list[RunSpec]:
@@ -142,10 +141,7 @@ class RunProcessPool:
             spec.prepare_folder()
             command += ["--force", str(spec.scenario_file), "--out", str(spec.folder)]
         try:
-            process = self._idle.pop() if self._idle else self._start_worker(spec.log_file)
-            assert process.stdin is not None
-            with suppress(BrokenPipeError):  # the worker died; `poll` reports its exit code
-                process.stdin.write(json.dumps([str(spec.log_file), *command]).encode() + b"\n")
+            worker = self._idle.pop() if self._idle else self._start_worker(spec.log_file)
         except OSError as error:
             raise UsageError(
                 codes.PROCESS_DIED,
@@ -153,34 +149,26 @@ class RunProcessPool:
                 where=str(spec.folder),
                 fix="lower --jobs",
             ) from error
-        return _RunProcess(spec, process, time.monotonic())
+        worker.submit(partial(call_by_name, _COMMAND, command, spec.log_file, MathSettings.read()))
+        return _RunProcess(spec, worker, time.monotonic())
 
-    def _start_worker(self, log_file: Path) -> subprocess.Popen[bytes]:
+    def _start_worker(self, log_file: Path) -> Worker:
         gpu = self.allocator.choose_gpu(
-            [gpu for process, gpu in self._gpus.items() if process.returncode is None]
+            [gpu for worker, gpu in self._gpus.items() if worker.process.returncode is None]
         )
+        variables = {OUTPUT_IS_LOG_VARIABLE: "1"}
+        if gpu:
+            variables |= match_gpu_numbering() | {"CUDA_VISIBLE_DEVICES": gpu.name}
         with log_file.open("wb") as log:
-            process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "p2pftl.cli.worker"],
-                bufsize=0,
-                env=_build_environment(gpu),
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                process_group=0,  # shield the worker from Ctrl-C; stop() forwards the signal
-                pass_fds=(self.lock,),
-            )
-        self._gpus[process] = gpu
-        assert process.stdout is not None
-        os.set_blocking(process.stdout.fileno(), False)
-        return process
+            worker = Worker(environment=variables, keep_open=[self.lock], output=log)
+        self._gpus[worker] = gpu
+        return worker
 
 
-def _end_worker(process: subprocess.Popen[bytes]) -> None:
-    """Close the pipes of an idle worker, and wait until it exits."""
-    for pipe in filter(None, (process.stdin, process.stdout)):
-        pipe.close()
-    process.wait()
+def _end_worker(worker: Worker) -> None:
+    """Wait until an idle worker has exited, which lets it clean up after Ray."""
+    worker.dismiss()
+    worker.process.wait()
 
 
 @dataclass(frozen=True)
@@ -244,25 +232,25 @@ def _run_in_process(spec: RunSpec, executor: str, interrupts: InterruptHandler) 
 @dataclass
 class _RunProcess:
     spec: RunSpec
-    process: subprocess.Popen[bytes]
+    worker: Worker
     started_at: float
     stop_requested: bool = False
     code: int | None = None
 
     def poll(self) -> int | None:
         """Return the exit code of the run, or None if it is still running."""
-        assert self.process.stdout is not None
-        # A worker outlives its run, so it sends the run's exit code as one byte.
-        reply = self.process.stdout.read(1)
-        self.code = reply[0] if reply else self.process.poll()
+        if self.worker.is_ready():
+            try:
+                self.code = self.worker.receive()
+            except UsageError:  # the worker has died
+                self.worker.close()
+                self.code = self.worker.process.returncode
         return self.code
 
     def send_signal(self, number: int) -> None:
         self.stop_requested = True
-        assert self.process.stdin is not None
-        self.process.stdin.close()
-        if self.process.poll() is None:
-            self.process.send_signal(number)
+        self.worker.dismiss()
+        self.worker.process.send_signal(number)
 
     def get_result(self) -> FinishedProcess:
         code = self.code or 0
@@ -286,13 +274,3 @@ def _describe_failure(log: Path, code: int) -> str:
         text = ""
     lines = [line for line in text.splitlines() if line.strip()]
     return lines[-1] if lines else f"exit code {code}"
-
-
-def _build_environment(gpu: Gpu | None) -> dict[str, str]:
-    """Return environment variables that give a worker this import path, one thread and `gpu`."""
-    variables = {**os.environ, "OMP_NUM_THREADS": "1", **export_import_path()}
-    variables[OUTPUT_IS_LOG_VARIABLE] = "1"
-    variables |= MathSettings.read().export()
-    if gpu:
-        variables |= match_gpu_numbering() | {"CUDA_VISIBLE_DEVICES": gpu.name}
-    return variables

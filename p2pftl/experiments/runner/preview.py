@@ -9,9 +9,9 @@ from operator import call
 
 from p2pftl.core.errors import P2pftlError, explain_out_of_memory
 from p2pftl.core.events import RunPlanned
+from p2pftl.core.utils import workers
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.core.utils.resources import count_usable_cores, list_gpus, measure_usable_memory
-from p2pftl.data.cache import workers
 from p2pftl.data.cohort import SiteSource
 from p2pftl.experiments.runner.event_sinks import check_sinks
 from p2pftl.experiments.runner.peak_memory import describe_peak_memory, measure_peak_memory

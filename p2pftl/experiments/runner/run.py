@@ -18,10 +18,10 @@ from p2pftl.core.findings import Finding, Level
 from p2pftl.core.plugins.given_objects import list_given_objects
 from p2pftl.core.plugins.policy_files import record_origins
 from p2pftl.core.plugins.trust import is_trust_granted
+from p2pftl.core.utils import workers
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import label_activities, track_activity
 from p2pftl.core.utils.resources import Gpu
-from p2pftl.data.cache import workers
 from p2pftl.experiments.runner.checkpoints import (
     check_resumable,
     check_same_data,

@@ -21,8 +21,8 @@ from typer.testing import CliRunner
 
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.progress import Activity
+from p2pftl.core.utils.workers import map_in_processes
 from p2pftl.data.cache import decode_cache, entry_file
-from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.dicom.decoders import HeaderDecoder
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images

@@ -8,6 +8,7 @@ import pytest
 from PIL import Image
 
 from p2pftl.core.errors import DataError
+from p2pftl.core.utils import workers
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.boxes import (
     BoxCohort,
@@ -15,7 +16,6 @@ from p2pftl.data.boxes import (
     draw_box_frames,
     find_bounding_slices,
 )
-from p2pftl.data.cache import workers
 from p2pftl.data.cohort import Sample, Shard
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient

@@ -1,13 +1,13 @@
 """Test that the number of decoding processes follows the free memory and the volumes' size."""
 
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
-from p2pftl.data.cache import decode_cache, workers
+from p2pftl.core.utils import workers
+from p2pftl.data.cache import decode_cache
 from p2pftl.data.volumes.case_reader import CaseReader
 from p2pftl.data.volumes.volume_reader import BYTES_PER_VOXEL, VolumeFiles
 from tests.support.cases import slow
@@ -29,11 +29,8 @@ def test_only_as_many_workers_start_as_can_hold_the_largest_volume(
             write_nifti(tmp_path / f"p{number}/{name}.nii.gz", voxels.repeat(repeats, 0))
     each = workers.WORKER_BYTES + BYTES_PER_VOXEL * 9 * make_volume()[0].size
 
-    def call_here(function: Any, items: list[Any]) -> list[Any]:
-        return [function(item) for item in items]
-
-    start_worker = Mock(return_value=Mock(call_in_worker=call_here))
-    monkeypatch.setattr(workers, "_Worker", start_worker)
+    start_worker = Mock(return_value=Mock(call=lambda function: function()))
+    monkeypatch.setattr(workers, "Worker", start_worker)
     monkeypatch.setattr(workers, "count_usable_cores", lambda: 4)
     monkeypatch.setattr(workers, "measure_free_memory", lambda: int(room * each))
     monkeypatch.setattr(decode_cache, "SERIAL_SECONDS", 0)

@@ -1,10 +1,13 @@
 """The user's functions keep the user's precision settings, and p2pftl's loop has its own."""
 
+from functools import partial
+
 import pytest
 import torch
 from torch import nn
 
 import p2pftl
+from p2pftl.core.utils.workers import call_by_name, open_process
 from p2pftl.learning.math_settings import FULL_FLOAT32, PYTORCH_DEFAULTS, MathSettings, use_math
 from tests.support.cases import slow
 from tests.support.experiments.device_runs import write_case_files
@@ -73,13 +76,14 @@ def test_own_loop_has_the_callers_settings(tmp_path, executor):
     assert read_flags() == (True, False, True)
 
 
-def test_worker_of_a_comparison_adopts_the_callers_settings(monkeypatch):
+@pytest.mark.slow
+def test_worker_of_a_comparison_adopts_the_callers_settings(tmp_path):
     use_old_interface()
-    for name, value in MathSettings.read().export().items():
-        monkeypatch.setenv(name, value)
-    PYTORCH_DEFAULTS.apply()
-    MathSettings.adopt_exported()
-    assert read_flags() == (True, False, True)
+    settings = MathSettings.read()
+    arguments = ("p2pftl.cli.worker:run_command", ["--version"], tmp_path / "log", settings)
+    with open_process() as call:
+        assert call(partial(call_by_name, *arguments)) == 0
+        assert call(MathSettings.read) == settings != PYTORCH_DEFAULTS
 
 
 @pytest.mark.parametrize(

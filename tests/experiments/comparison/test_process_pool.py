@@ -94,7 +94,8 @@ def test_process_pool_interrupt_terminates_workers_and_releases_lock(
         processes = []
 
         def tell(running: object, ended: FinishedProcess | None) -> None:
-            processes.extend(one.process for one in works.running if one.process not in processes)
+            started = (one.worker.process for one in works.running)
+            processes.extend(process for process in started if process not in processes)
             if len(processes) == 2:
                 signal.raise_signal(signal.SIGINT)
 
@@ -148,7 +149,7 @@ def test_comparison_spreads_as_many_runs_as_fit_over_the_gpus(
     ) -> None:
         def note_cards(*_: object) -> None:
             for run in pool.running:
-                worker = psutil.Process(run.process.pid)
+                worker = psutil.Process(run.worker.process.pid)
                 wait_for(worker.environ)  # Linux shows no variables until `exec` has finished
                 found.append(worker.environ().get("CUDA_VISIBLE_DEVICES"))
             raise KeyboardInterrupt

@@ -29,9 +29,9 @@ from p2pftl.core.utils.cache_folder import (
     translate_cache_errors,
 )
 from p2pftl.core.utils.rng import derive_seed, make_generator
+from p2pftl.core.utils.workers import map_in_processes
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache import entry_file
-from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.cohort import DataSource, ProgressCallback, Sample, Shard
 from p2pftl.scanner.synthetic.sources.shipped_scans import read_shipped_scans
 

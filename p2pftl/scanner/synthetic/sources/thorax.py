@@ -14,8 +14,8 @@ from annotated_types import Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import derive_seed, make_generator
+from p2pftl.core.utils.workers import map_in_processes
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, TrueAnatomy, Window
 from p2pftl.data.contrast import REFERENCE_KV
 from p2pftl.scanner.synthetic.anatomy.render import RenderedSlices, RenderRequest, render_patient

@@ -15,9 +15,9 @@ import pydicom
 import pytest
 
 from p2pftl.core.errors import DataError
+from p2pftl.core.utils import workers
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.cache import workers
 from p2pftl.data.cohort import Shard
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.scanner.synthetic.acquisition import simulate_acquisition

@@ -1,4 +1,4 @@
-"""Apply a function to many items in parallel, with one worker process per core if memory allows.
+"""Call functions in worker processes, which decode images or execute the runs of a comparison.
 
 The pools of the standard library are not used. They either fork, which is unsafe with threads, or
 run the user's script again in each process. Their processes also outlive a parent that is killed.
@@ -10,16 +10,16 @@ import signal
 import subprocess
 import sys
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from itertools import islice
 from multiprocessing.connection import Connection, Pipe
-from operator import call
+from pkgutil import resolve_name
 from queue import SimpleQueue
-from typing import Any
+from typing import IO, Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -57,15 +57,16 @@ def map_in_processes[Item, Result](
     """
     batches = [items[start : start + batch] for start in range(0, len(items), batch)]
     fitting = max(1, measure_free_memory() // (WORKER_BYTES + item_bytes))
-    workers = [_Worker() for _ in range(min(count_usable_cores(), fitting, len(batches)))]
-    idle: SimpleQueue[_Worker] = SimpleQueue()
+    workers = [Worker() for _ in range(min(count_usable_cores(), fitting, len(batches)))]
+    idle: SimpleQueue[Worker] = SimpleQueue()
     for worker in workers:
         idle.put(worker)
 
     def apply_in_worker(part: Sequence[Item]) -> list[Result]:
         worker = idle.get()
         try:
-            return worker.call_in_worker(function, part)
+            results: list[Result] = worker.call(partial(_apply_to_each, function, part))
+            return results
         finally:
             idle.put(worker)
 
@@ -88,36 +89,82 @@ def map_in_processes[Item, Result](
             worker.close()
 
 
+def _apply_to_each[Item, Result](
+    function: Callable[[Item], Result], items: Sequence[Item]
+) -> list[Result]:
+    return [function(item) for item in items]
+
+
+def call_by_name(name: str, *arguments: object) -> Any:
+    """Call `module:function`, so that a worker can run code that its parent must not import."""
+    return resolve_name(name)(*arguments)
+
+
 @contextmanager
 def open_process(*modules: str) -> Iterator[Callable[[Callable[[], Any]], Any]]:
     """Start a worker process, and yield a callable that runs a function in the worker.
 
     The worker imports `modules` in the background.
     """
-    with closing(_Worker(*modules)) as worker:
-        yield lambda function: worker.call_in_worker(call, [function])[0]
+    with closing(Worker(*modules)) as worker:
+        yield worker.call
 
 
-class _Worker:
-    """A worker subprocess that preloads the given modules and runs functions on request."""
+class Worker:
+    """A single-threaded process that calls one function at a time.
 
-    def __init__(self, *modules: str) -> None:
-        self.connection, theirs = Pipe()
+    Args:
+        modules: imported before the first call
+        environment: further variables
+        keep_open: file descriptors that the process inherits
+        output: gets its standard output and error, in place of this process's own
+    """
+
+    def __init__(
+        self,
+        *modules: str,
+        environment: Mapping[str, str] | None = None,
+        keep_open: Sequence[int] = (),
+        output: IO[bytes] | None = None,
+    ) -> None:
+        variables = os.environ | _ONE_THREAD | _KEEP_MEMORY | export_import_path()
+        self._connection, theirs = Pipe()
         with theirs:
             self.process = subprocess.Popen(
                 [sys.executable, "-P", "-m", __name__, str(theirs.fileno()), *modules],
                 stdin=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
-                env=os.environ | _ONE_THREAD | _KEEP_MEMORY | export_import_path(),
+                stdout=output,
+                stderr=output,
+                pass_fds=[theirs.fileno(), *keep_open],
+                env=variables | dict(environment or {}),
                 start_new_session=True,  # Ctrl-C reaches only the parent, which ends this process
             )
 
-    def call_in_worker[Item, Result](
-        self, function: Callable[[Item], Result], items: Sequence[Item]
-    ) -> list[Result]:
+    def call(self, function: Callable[[], Any]) -> Any:
+        """Return the result of a picklable function; see `receive`."""
+        self.submit(function)
+        return self.receive()
+
+    def submit(self, function: Callable[[], Any]) -> None:
+        """Start a picklable function."""
+        with suppress(OSError):  # the process has died, as `receive` will say
+            self._connection.send(function)
+
+    def is_ready(self) -> bool:
+        """Return whether the function has ended, or the process has."""
+        return self._connection.poll() or self.process.poll() is not None
+
+    def receive(self) -> Any:
+        """Wait for the function's result, or raise its exception.
+
+        Raises:
+            UsageError: E610 if the process has died
+        """
         try:
-            self.connection.send((function, items))
-            reply: list[Result] | Exception = self.connection.recv()
+            # A forked child of a dead worker may still hold the socket open.
+            if self.process.poll() is not None and not self._connection.poll():
+                raise EOFError
+            reply = self._connection.recv()
         except EOFError, OSError:
             self.process.kill()
             problem = f"a worker process ended with exit code {self.process.wait()}"
@@ -127,18 +174,22 @@ class _Worker:
             raise reply
         return reply
 
+    def dismiss(self) -> None:
+        """Let the process exit as soon as it is idle."""
+        self._connection.close()
+
     def close(self) -> None:
+        """Kill the process."""
         self.process.kill()
         self.process.wait()
-        self.connection.close()
+        self.dismiss()
 
 
 def _serve(connection: Connection) -> None:
     while True:
-        function, items = connection.recv()
-        reply: Any
+        function = connection.recv()
         try:
-            reply = [function(item) for item in items]
+            reply = function()
         except Exception as error:
             reply = error
         connection.send(reply)
