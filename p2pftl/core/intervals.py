@@ -263,8 +263,9 @@ def compute_log_odds(logits: Floats) -> Floats:
         rest = weigh(ordered[..., :-2], second).sum(-1, keepdims=True)
         of_first = first - second - np.log1p(rest)
         others = weigh(ordered[..., :-1], first).sum(-1, keepdims=True) - weigh(logits, first)
-        odds = np.where(logits == first, of_first, logits - first - np.log1p(others))
-    return np.where(np.isnan(odds), 0.0, odds)
+        odds: Floats = np.where(logits == first, of_first, logits - first - np.log1p(others))
+    odds[np.isnan(odds)] = 0.0
+    return odds
 
 
 def average_estimates(
