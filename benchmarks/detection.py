@@ -22,6 +22,7 @@ from torchvision.models.detection.roi_heads import fastrcnn_loss
 from torchvision.models.feature_extraction import create_feature_extractor
 
 from benchmarks.results import save
+from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.interfaces import Batch, CurrentData
@@ -122,6 +123,7 @@ def main() -> None:
     options.add_argument("--rounds", type=int, default=7)
     options.add_argument("--out", type=Path)
     chosen = options.parse_args()
+    tune_own_process()
     prepare_torch()
     work = make_slices(4 * BATCH), chosen.steps
     figures = measure({"p2pftl_s": build_twin(*work), "loop_s": build_loop(*work)}, chosen.rounds)

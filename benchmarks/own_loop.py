@@ -21,6 +21,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset
 from torchvision.transforms import v2
 
 import p2pftl
+from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.policies import TrainingRound
 
@@ -128,6 +129,7 @@ def main() -> None:
     options.add_argument("--rounds", type=int, default=6)
     options.add_argument("--repetitions", type=int, default=3)
     chosen = options.parse_args()
+    tune_own_process()
     prepare_torch()  # the plain script gets the same thread and memory settings
     augment = v2.Compose([v2.RandomHorizontalFlip(), v2.RandomCrop((32, 48), padding=2)])
     parts = {

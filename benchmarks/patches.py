@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.tasks.segmentation.patches import sample_patches
 from p2pftl.learning.torch_setup import prepare_torch
@@ -29,6 +30,7 @@ ZOOM = 1.2
 
 def time_batches() -> tuple[float, float]:
     """Return the CPU seconds of a batch: on the host of a GPU, and without a GPU."""
+    tune_own_process()
     prepare_torch()
     generator = np.random.default_rng(0)
     volume = generator.integers(-1000, 400, (160, 256, 256), np.int16)

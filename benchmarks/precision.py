@@ -22,6 +22,7 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from benchmarks.results import save
+from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import Backbone, ComputeSettings, ModelSpec, Precision, TrainingConfig
 from p2pftl.learning.interfaces import CurrentData
@@ -206,6 +207,7 @@ def main() -> None:
     options.add_argument("--out", type=Path)
     chosen = options.parse_args()
     os.environ.setdefault("OMP_NUM_THREADS", "1")
+    tune_own_process()
     prepare_torch()
     print(f"bfloat16 instructions: {detect_bf16_instructions() or 'none'}")
     rows: list[dict[str, Any]] = []

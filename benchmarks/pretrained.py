@@ -30,6 +30,7 @@ from torch.nn.functional import cross_entropy
 
 from benchmarks.results import print_medians, save
 from benchmarks.watch import Watched, watch
+from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ComputeSettings, FeatureCache, PretrainedSpec, TrainingConfig
 from p2pftl.learning.interfaces import CurrentData, Task
@@ -274,6 +275,7 @@ def _compare(case: str, measured: float, reference: float) -> Row:
 
 def measure(chosen: argparse.Namespace, root: Path) -> Iterator[Row]:
     """Yield a row for each part and model."""
+    tune_own_process()
     prepare_torch()
     data = chosen.data or root / "images"
     if not chosen.data and {"rerun", "memory"} & {*chosen.parts}:

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 
 from benchmarks.results import save
+from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.config import ComputeSettings, ModelSpec, TrainingConfig
 from p2pftl.learning.interfaces import CurrentData
@@ -96,6 +97,7 @@ def build_loop(volumes: VolumeCohort, steps: int) -> Callable[[int], None]:
 
 def measure(steps: int, rounds: int) -> list[dict[str, Any]]:
     """Run both in turn; the first round of each is not counted. Processor time is measured."""
+    tune_own_process()
     prepare_torch()
     volumes = make_volumes(8, np.random.default_rng(SEED))
     ways = {"p2pftl": build_twin(volumes, steps), "loop": build_loop(volumes, steps)}

@@ -35,8 +35,10 @@ def write_features(file: Path, folder: Path) -> None:
 
     Each data set also gets the projection that a private run fits to synthetic CT.
     """
+    from p2pftl.core.utils.resources import tune_own_process
     from p2pftl.learning.torch_setup import prepare_torch
 
+    tune_own_process()
     prepare_torch()  # before anything imports torch
     from p2pftl.scenario.load import load_scenario
     from p2pftl.scenario.plan import compile_plan

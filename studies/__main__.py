@@ -11,6 +11,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.errors import P2pftlError
 from studies.measure import copy_scenarios, run_experiment
 from studies.pages import PAGES, list_pages, write_pages
@@ -55,4 +56,5 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
+    tune_own_process()
     sys.exit(main())

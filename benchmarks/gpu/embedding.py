@@ -16,6 +16,7 @@ import torch
 import torchvision
 
 from benchmarks.results import print_medians
+from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ComputeSettings, CustomModelSpec, DeviceChoice, FeatureCache
 from p2pftl.learning.distillation.losses import compute_embeddings
@@ -73,6 +74,7 @@ def main() -> None:
     cohort = Cohort(pixels, np.arange(chosen.images) % 2, "grey")
     precisions = {"TF32": PYTORCH_DEFAULTS, "full float32": FULL_FLOAT32}
     plain = {name: time_plain_loop(cohort, chosen.device, one) for name, one in precisions.items()}
+    tune_own_process()
     prepare_torch()  # only now, so that the plain loop has PyTorch's defaults
     for name, math in precisions.items():
         fresh = Cohort(pixels, cohort.labels, "grey")  # whose images are not on the device yet
