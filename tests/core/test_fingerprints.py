@@ -37,7 +37,7 @@ def fingerprint_cell(cell: str) -> str:
         "f = nn.ReLU()\nf.register_forward_hook(lambda *_: ?)",
         "class A:\n  @property\n  def scale(self): return ?\nclass f(A): pass",
         "class A:\n  def g(self): pass\na = A()\na.scale = ?\na.all = {a}\nf = a.g",
-        "@dataclasses.dataclass(slots=True)\nclass A:\n  scale: int\nf = A(?)",
+        "class A:\n  __slots__ = ['scale']\nf = A()\nf.scale = ?",
         "lock = threading.Lock()\nlog = logging.getLogger('a')\nf = lambda: (lock, log, ?)",
         "f = lambda: None\nf.fingerprint = 'v?'",
     ],
@@ -46,6 +46,13 @@ def test_fingerprint_is_equal_for_a_rerun_cell_and_differs_for_an_edited_one(cel
     first = fingerprint_cell(cell.replace("?", "1"))
     assert fingerprint_cell("\n\n" + cell.replace("?", "1")) == first
     assert fingerprint_cell(cell.replace("?", "2")) != first
+
+
+def test_fingerprint_of_a_dataclass_is_equal_for_a_rerun_cell_and_follows_its_values() -> None:
+    """It also depends on the class's line. To change that would refuse to resume stored runs."""
+    cell = "@dataclasses.dataclass(slots=True)\nclass A:\n  scale: int\nf = A(?)"
+    first, again, edited = (fingerprint_cell(cell.replace("?", value)) for value in "112")
+    assert first == again != edited
 
 
 @pytest.mark.parametrize(

@@ -22,4 +22,5 @@ def test_line_in_another_encoding_changes_no_other_line():
 def test_edge_list_from_powershell_gives_the_graph_of_a_clean_one(tmp_path):
     file = tmp_path / "graph.edgelist"
     file.write_bytes("a b\r\nb c\r\n".encode("utf-16"))
-    assert sorted(map(sorted, TopologyFile(str(file)).graph().edges)) == [["a", "b"], ["b", "c"]]
+    graph = TopologyFile(str(file)).build(0).graph()
+    assert sorted(map(sorted, graph.edges)) == [["a", "b"], ["b", "c"]]

@@ -60,7 +60,7 @@ def test_patient_ids_that_differ_in_case_are_imported_as_written(tmp_path: Path)
     assert any(note.startswith("E306") for note in catalogue.notes)
 
 
-def test_site_without_test_images_gets_a_warning(tmp_path: Path) -> None:
+def test_site_without_test_images_lets_the_whole_test_set_lead(tmp_path: Path) -> None:
     parts = ("site_a/train", "site_a/test", "site_b/train")
     write_noise(
         tmp_path / "data", (f"{part}/{CLASSES[k % 2]}/{k}.png" for part in parts for k in range(8))
@@ -70,4 +70,4 @@ def test_site_without_test_images_gets_a_warning(tmp_path: Path) -> None:
         "rounds: 1\ntopology: {use: line, twins: 2}\ndata: {use: images, path: data, split: site}"
     )
     list(import_data(file, ImportOptions()))
-    assert any(note.startswith("E303") for note in build_federation(load_scenario(file)).data_notes)
+    assert build_federation(load_scenario(file)).scenario.evaluate.lead == "all"
