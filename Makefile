@@ -22,7 +22,7 @@ PARALLEL := -n auto --maxprocesses 8 --dist loadgroup --no-loadscope-reorder --d
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup check-python run demo-hospital test test-all test-oldest test-newest test-live test-gpu simulate check guard bench bench-full docs dist clean
+.PHONY: setup check-python run demo-hospital test test-all test-sweeps test-oldest test-newest test-live test-gpu simulate check guard bench bench-full docs dist clean
 
 setup: $(DEV)
 
@@ -60,7 +60,11 @@ $(VENV)/extras-ready: $(VENV)/docs-ready
 
 test-all: $(VENV)/extras-ready
 	@$(COMPILE)
-	$(BIN)/python -m pytest $(PARALLEL) -m 'not live and not gpu' $(TESTS)
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not sweep and not live and not gpu' $(TESTS)
+
+test-sweeps: $(VENV)/extras-ready
+	@$(COMPILE)
+	$(BIN)/python -m pytest $(PARALLEL) -m sweep $(TESTS)
 
 # Each direct dependency at its lower bound, or at its newest version, in an environment of its own.
 test-oldest: RESOLUTION := lowest-direct
@@ -80,7 +84,7 @@ test-oldest test-newest:
 	printf '%s\n' '.[hospital,models]' 'flwr>=1.42' | $(OTHER)/bin/uv pip compile --quiet --python $(OTHER) - >/dev/null
 	$(OTHER)/bin/p2pftl run quickstart --out $(OTHER)/run
 	$(OTHER)/bin/p2pftl export $(OTHER)/run --twin ct-01 --format torch --out $(OTHER)/export
-	$(OTHER)/bin/python -m pytest -m 'not live and not gpu' -W ignore::DeprecationWarning $(or $(TESTS),@tests/sample.txt)
+	$(OTHER)/bin/python -m pytest -m 'not sweep and not live and not gpu' -W ignore::DeprecationWarning $(or $(TESTS),@tests/sample.txt)
 
 test-live:
 	@test "$$(id -u)" = 0 && (for tool in Orthanc dciodvfy storescu faketime ip nft tc tinyproxy; do command -v $$tool || exit; done) >/dev/null \

@@ -97,7 +97,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     because they take longest.
     """
     for item in items:
-        if any(map(item.get_closest_marker, ("slow", "live", "gpu"))):
+        if any(map(item.get_closest_marker, ("slow", "sweep", "live", "gpu"))):
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT))
     excluded = re.findall(r"not (\w+)", config.option.markexpr)
     selected = (item for item in items if not any(map(item.get_closest_marker, excluded)))

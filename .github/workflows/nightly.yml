@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-all, test-oldest, test-newest]
+        target: [test-all, test-sweeps, test-oldest, test-newest]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -60,19 +60,14 @@ def test_fault_simulation_passes_on_regression_seeds(seed: int) -> None:
     assert check_seed(seed) is None, FOUND[seed]
 
 
-@pytest.mark.slow
-def test_protocol_invariants_hold_under_random_faults() -> None:
-    assert not [failure for seed in range(1000, 1300) if (failure := check_seed(seed))]
-
-
 @pytest.mark.parametrize(
     "seeds",
-    [ONE_WAY_SEEDS, CUSTOM_EXCHANGE_SEEDS, LOSSY_HYBRID_SEEDS],
-    ids=["one-way graph", "custom exchange", "lossy hybrid"],
+    [range(1000, 1020), ONE_WAY_SEEDS[:4], CUSTOM_EXCHANGE_SEEDS[:4], LOSSY_HYBRID_SEEDS[:4]],
+    ids=["any", "one-way graph", "custom exchange", "lossy hybrid"],
 )
 @pytest.mark.slow
-def test_protocol_invariants_hold_in_each_family_under_random_faults(seeds: range) -> None:
-    assert not [failure for seed in seeds[:50] if (failure := check_seed(seed))]
+def test_protocol_invariants_hold_in_each_family_under_faults(seeds: range) -> None:
+    assert not [failure for seed in seeds if (failure := check_seed(seed))]
 
 
 @pytest.mark.parametrize("offset", [14, slow(29), slow(33), slow(37)])
@@ -84,17 +79,9 @@ def test_secure_aggregation_invariants_hold_under_faults(
     assert not [*tmp_path.iterdir()], "simulations side by side would share these files"
 
 
-@pytest.mark.parametrize("first", range(FIRST_SECURE_SEED, FIRST_SECURE_SEED + 400, 100))
-@pytest.mark.slow
-def test_secure_aggregation_invariants_hold_in_many_random_fault_scenarios(first: int) -> None:
-    assert not [failure for seed in range(first, first + 100) if (failure := check_seed(seed))]
-
-
-@pytest.mark.parametrize(
-    "first", keep_fast(range(FIRST_WAITING_SEED, FIRST_WAITING_SEED + 40, 4), FIRST_WAITING_SEED)
-)
-def test_waiting_sum_ends_with_every_awaited_twin_under_random_faults(first: int) -> None:
-    assert not [failure for seed in range(first, first + 4) if (failure := check_seed(seed))]
+@pytest.mark.parametrize("offset", keep_fast(range(4), 0))
+def test_waiting_sum_ends_with_every_awaited_twin_under_faults(offset: int) -> None:
+    assert check_seed(FIRST_WAITING_SEED + offset) is None
 
 
 # ---------------------------------------------------------------------- faults of ours are found

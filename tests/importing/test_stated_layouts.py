@@ -17,7 +17,7 @@ from p2pftl.importing.recognition import import_folder
 from p2pftl.importing.starter.layout_options import describe_layout
 from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.load import load_scenario
-from tests.support.cases import slow
+from tests.support.cases import slow, sweep
 from tests.support.data.ct_volume import make_volume, write_nifti, write_series
 from tests.support.data.imports import get_detail, read_rows
 from tests.support.data.layouts import make_noise, write_file
@@ -67,7 +67,7 @@ def read_printed_options(data):
     return ImportOptions(**{topic: own[1] for topic, own in words.items()})
 
 
-@pytest.mark.parametrize("examples", [15, slow(300)])
+@pytest.mark.parametrize("examples", [15, slow(60), sweep(300)])
 def test_stated_and_printed_templates_give_the_table_of_the_layout(tmp_path, examples):
     @settings(max_examples=examples, database=None, phases=[Phase.generate], deadline=None)
     @given(draw_templates())

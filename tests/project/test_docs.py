@@ -549,7 +549,7 @@ def get_marks(owner: object, attribute: str) -> list[Any]:
 
 
 def is_quick(marks: list[Any]) -> bool:
-    return not any(mark.name in ("slow", "live") for mark in marks)
+    return not any(mark.name in ("slow", "sweep", "live") for mark in marks)
 
 
 def test_each_documented_security_guarantee_links_to_existing_tests_and_a_quick_one() -> None:

@@ -1,4 +1,4 @@
-"""Split the cases of a test between `make test` and `make test-all`."""
+"""Split the cases of a test between `make test`, `make test-all` and `make test-sweeps`."""
 
 from collections.abc import Iterable, Mapping
 from itertools import product
@@ -10,6 +10,16 @@ import pytest
 def slow(*values: Any, id: str | None = None) -> Any:
     """Return one case of a parametrised test, marked as slow."""
     return pytest.param(*values, id=id, marks=pytest.mark.slow)
+
+
+def sweep(*values: Any, id: str | None = None) -> Any:
+    """Return one case of a parametrised test, for the nightly sweeps."""
+    return pytest.param(*values, id=id, marks=pytest.mark.sweep)
+
+
+def keep_few(cases: Iterable[Any], *kept: Any) -> list[Any]:
+    """Return the cases of a parametrised test; all that are not in `kept` go to the sweeps."""
+    return [case if case in kept else sweep(case) for case in cases]
 
 
 def keep_fast(cases: Iterable[Any], *fast: Any) -> list[Any]:

@@ -285,7 +285,7 @@ def test_synchronous_gossip_preserves_mean_with_simultaneous_events(run: Toy) ->
 
 @settings(deadline=None, max_examples=500)
 @given(st.booleans().flatmap(lambda ties: worlds(ties=ties)))
-@pytest.mark.slow
+@pytest.mark.sweep
 def test_synchronous_gossip_preserves_mean_in_500_random_fault_scenarios(run: Toy) -> None:
     keeps_the_mean(run)
 

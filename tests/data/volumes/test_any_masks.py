@@ -15,7 +15,7 @@ from p2pftl.data.volumes.case_reader import CaseDecoder, CaseReader, find_case_f
 from p2pftl.data.volumes.cases import list_cases
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.learning.tasks.segmentation.metrics import compute_segmentation_metrics
-from tests.support.cases import keep_fast, slow
+from tests.support.cases import keep_fast, slow, sweep
 from tests.support.data import drawn_case
 from tests.support.data.drawn_case import Layout
 from tests.support.data.imports import list_patient_folders, write_folder_table
@@ -145,7 +145,7 @@ def check_account(drawing: Drawing, root: Path) -> None:
         assert count[VoxelOutcome.VANISHED] or number in decoded.arrays["labels"]
 
 
-@pytest.mark.parametrize("examples", [2, slow(60)])
+@pytest.mark.parametrize("examples", [2, slow(10), sweep(60)])
 @pytest.mark.parametrize("format", keep_fast(FORMATS, "label map"))
 def test_every_voxel_of_random_masks_is_kept_or_reported_as_lost(
     format: str, examples: int

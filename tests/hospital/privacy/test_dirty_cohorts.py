@@ -46,7 +46,7 @@ from p2pftl.learning.privacy.settings import group_privacy_units
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.plan import build_plan_from_federation
 from p2pftl.scenario.schema import Scenario
-from tests.support.cases import keep_fast, slow
+from tests.support.cases import keep_fast, slow, sweep
 from tests.support.data.layouts import make_noise, write_file
 from tests.support.dirty_cohorts import (
     FAULTS,
@@ -285,12 +285,13 @@ def test_one_person_changes_each_release_by_at_most_one_or_cohort_is_refused(
     check_sensitivity(Bench(tmp_path, layout), 2, ["late", "unsealed"])
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("examples", [slow(6), sweep(25)])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_sensitivity_holds_for_many_dirty_cohorts_live_and_simulated(
-    tmp_path: Path, layout: str
+    tmp_path: Path, layout: str, examples: int
 ) -> None:
-    examples = 6 if layout.endswith("volumes") else 25  # volumes take long to decode
+    if layout.endswith("volumes"):  # they take long to decode
+        examples = examples // 4 + 1
     check_sensitivity(Bench(tmp_path, layout), examples, ["simulated", *MODES])
 
 
@@ -629,7 +630,7 @@ def import_and_seal(folder: Path, way: str, later: Sequence[str] | None) -> Rele
     return compute_releases(bench.reload())
 
 
-@pytest.mark.parametrize("examples", [2, slow(20)])
+@pytest.mark.parametrize("examples", [2, sweep(20)])
 @pytest.mark.parametrize("way", [way for way in IMPORTS if way != "guess"])
 def test_one_person_changes_a_release_by_at_most_one_through_import_and_seal(
     tmp_path: Path, way: str, examples: int

@@ -28,7 +28,7 @@ from p2pftl.topology.incidents import Crash, Join, Leave, Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
-from tests.support.cases import keep_fast, slow
+from tests.support.cases import keep_fast, slow, sweep
 from tests.support.textbook import run_scenario, write_textbook_scenario
 from tests.support.toys import Toy, build_one_way_topology, simulate, toy
 from tests.support.tracer import Tracer, read_trace
@@ -150,7 +150,7 @@ def draw_run(draw: st.DrawFn) -> dict[str, Any]:
     return keys
 
 
-@pytest.mark.parametrize("examples", [20, slow(500)])
+@pytest.mark.parametrize("examples", [20, slow(80), sweep(500)])
 def test_reported_sources_agree_with_tracer_in_random_runs(examples: int) -> None:
     @settings(max_examples=examples)
     @given(draw_run())

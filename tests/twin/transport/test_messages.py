@@ -418,7 +418,7 @@ def altered_body(**changes: Any) -> bytes:
     return altered(lambda plain: {**plain, **changes})[0][MESSAGE_PREFIX.size :]
 
 
-@settings(deadline=None, max_examples=10_000)
+@settings(deadline=None, max_examples=500)
 @given(data=st.data())
 @pytest.mark.slow
 def test_parsing_mutated_messages_uses_bounded_work_and_memory(

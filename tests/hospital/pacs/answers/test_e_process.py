@@ -9,6 +9,7 @@ import pytest
 
 from p2pftl.hospital.pacs.answer_scores import LabelledAnswer, score_answers
 from p2pftl.hospital.pacs.e_process import summarize_validation, weigh_evidence
+from tests.support.cases import slow, sweep
 from tests.support.hospital.label_streams import (
     FAILING,
     GOOD,
@@ -33,16 +34,19 @@ def share_stopped(stream: Stream, streams: int) -> float:
     return float(np.mean(np.isfinite(delays) & (delays > 0)))
 
 
-@pytest.mark.slow
+# Of 20 streams at a true share of 5 %, more than four stop in one case of 400.
+@pytest.mark.parametrize(("streams", "margin"), [slow(20, 0.15), sweep(500, 0.0)])
 @pytest.mark.parametrize("name", HONEST)
-def test_at_most_5_percent_of_honest_models_are_stopped(name: str) -> None:
-    assert share_stopped(HONEST[name], 500) <= ABOVE_LEVEL.get(name, 0.05)
+def test_at_most_5_percent_of_honest_models_are_stopped(
+    name: str, streams: int, margin: float
+) -> None:
+    assert share_stopped(HONEST[name], streams) <= ABOVE_LEVEL.get(name, 0.05) + margin
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize(("streams", "margin"), [slow(20, 0.2), sweep(500, 0.0)])
 @pytest.mark.parametrize("name", FAILING)
-def test_failing_models_are_stopped(name: str) -> None:
-    assert share_stopped(FAILING[name], 500) >= HARD.get(name, 0.9)
+def test_failing_models_are_stopped(name: str, streams: int, margin: float) -> None:
+    assert share_stopped(FAILING[name], streams) >= HARD.get(name, 0.9) - margin
 
 
 @pytest.mark.slow
