@@ -22,6 +22,7 @@ Reference: Bonawitz et al. 2017, section 4, https://doi.org/10.1145/3133956.3133
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import msgpack
 import numpy as np
@@ -52,16 +53,16 @@ class Roster:
     def names(self) -> tuple[str, ...]:
         return tuple(name for name, _ in self.members)
 
-    @property
+    @cached_property
     def round(self) -> int:
         """The latest round in which any member offered its input."""
         return max(number for _, number in self.members)
 
-    @property
+    @cached_property
     def key(self) -> RosterKey:
         return self.round, self.digest[:8]
 
-    @property
+    @cached_property
     def digest(self) -> bytes:
         return hashlib.sha256(msgpack.packb(self.members)).digest()
 
