@@ -96,6 +96,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     A file's tests run in one process. All files that start Ray share a process, and run first
     because they take longest.
     """
+    from tests.support.cases import mark_surplus_cases  # only after `register_assert_rewrite`
+
+    mark_surplus_cases(items)
     for item in items:
         if any(map(item.get_closest_marker, ("slow", "sweep", "live", "gpu"))):
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT))

@@ -129,6 +129,7 @@ def test_run_log_records_exception_type_without_patient_identifiers(
     assert leaks(everything(tmp_path) | {"terminal": (ran.out + ran.err).encode()}, words) == []
 
 
+@pytest.mark.slow
 def test_corrupt_dicom_error_contains_no_patient_identifiers(
     ward: tuple[Path, Path, list[str]], tmp_path: Path
 ) -> None:

@@ -178,6 +178,7 @@ def test_help_lists_basic_commands_first_and_groups_advanced_options() -> None:
     assert "--workers" in advanced
 
 
+@pytest.mark.slow
 def test_schema_command_prints_json() -> None:
     code, out, _ = run_command("schema")
     assert code == 0
@@ -303,6 +304,7 @@ def test_help_and_validate_load_neither_torch_nor_ray(scenario: Path) -> None:
     assert found.stdout == "[0, 0, 0] []\n", found.stderr
 
 
+@pytest.mark.slow
 def test_help_imports_no_slow_library() -> None:
     command = [sys.executable, "-X", "importtime", "-m", "p2pftl", "--help"]
     log = subprocess.run(command, capture_output=True, text=True, check=True).stderr
@@ -338,6 +340,7 @@ def test_cli_prints_no_traceback_on_broken_pipe() -> None:
     assert process.returncode == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments", ["--version", slow("validate nowhere.yaml"), slow("--help"), slow("nonsense")]
 )
@@ -355,6 +358,7 @@ def test_cli_prints_no_traceback_when_output_stream_is_closed_or_full(
     assert found.returncode in (0, 1, 2)
 
 
+@pytest.mark.slow
 def test_cli_reports_full_disk_in_one_line_error() -> None:
     line = f"{COMMAND[0]} {COMMAND[1]} --version >/dev/full"
     found = subprocess.run(

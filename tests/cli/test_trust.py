@@ -127,6 +127,7 @@ def installed_network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return write_scenario(Path(), SCENARIO, model="lab_networks:build")
 
 
+@pytest.mark.slow
 def test_run_folder_does_not_remember_trust(installed_network: Path) -> None:
     run = p2pftl.run(installed_network, out="run", trust=True, report=False, quiet=True)
     assert_refused(call("run", "--resume", run.path, "--executor=local", "--set=rounds=2"))
@@ -184,6 +185,7 @@ def test_model_with_python_file_loads_with_trust_or_from_result_of_run(own_run: 
     assert opened.twin("ct-01", trust=True).card == own_run.twin("ct-01").card
 
 
+@pytest.mark.slow
 def test_python_file_of_finished_run_needs_trust(own_run: p2pftl.Run) -> None:
     received = plant_code(own_run, "mix")
     assert_refused(call("audit", received, "--shadows=0"))

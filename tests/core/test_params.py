@@ -48,6 +48,7 @@ def test_parameter_spans_cover_flat_vector_without_gaps(layout: ParameterLayout)
     assert layout.size == at
 
 
+@pytest.mark.slow
 @given(chosen())
 def test_parameter_ranges_are_sorted_disjoint_and_independent_of_name_order(
     case: tuple[ParameterLayout, list[str]],
@@ -66,6 +67,7 @@ def test_parameter_ranges_are_sorted_disjoint_and_independent_of_name_order(
     assert all(a < b < c < d for (a, b), (c, d) in itertools.pairwise(ranges))
 
 
+@pytest.mark.slow
 @given(chosen(), st.integers(0, 2**32 - 1))
 def test_parameter_scatter_and_gather_round_trip_without_mutating_input(
     case: tuple[ParameterLayout, list[str]], seed: int

@@ -29,6 +29,7 @@ def count_pixels(sheet: Array, colour: tuple[int, int, int]) -> int:
     return int((sheet == colour).all(2).sum())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("targets", [(), slow(("finding",))])
 def test_sheet_is_private_and_shows_a_rare_label_in_colour(
     tmp_path: Path, targets: tuple[str, ...]

@@ -50,6 +50,7 @@ def test_limited_site_is_tested_on_all_images_of_its_other_patients(tmp_path: Pa
     assert Counter(east.test) == Counter(east.own_test + whole["west"].own_test)
 
 
+@pytest.mark.slow
 def test_draw_depends_on_seed_and_grows_with_limit(tmp_path: Path) -> None:
     scenario = describe_scenario(write_sites(tmp_path, patients=30))
 

@@ -10,6 +10,7 @@ from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.whole_study import list_whole_study
 
 
+@pytest.mark.slow
 def test_near_duplicate_search_is_cached_until_images_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -295,6 +295,7 @@ def test_neighbours_in_a_ring_complement_each_others_classes_only_by_chance(clas
     assert complete <= 4  # of 40 or 80; by chance, fewer than 1 % have all classes
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     "split",
     [

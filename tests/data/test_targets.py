@@ -85,6 +85,7 @@ def test_targets_option_requires_manifest(pictures: Path) -> None:
         Images(str(pictures), targets=("dose",)).list_samples({}, 0)
 
 
+@pytest.mark.slow
 def test_synthetic_slice_targets_match_segmentation_masks(synthetic_cache: Path) -> None:
     settings = {"patients": 4, "slices": 8, "size": 32, "cache": str(synthetic_cache)}
     source = SyntheticSlices(targets=("lungs", "liver", "affected_lung"), **settings)  # type: ignore[arg-type]

@@ -55,6 +55,7 @@ FOUND = {
 }
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("seed", keep_fast(FOUND, 300, 337, 688, 871, 1290, 6035, 900002))
 def test_fault_simulation_passes_on_regression_seeds(seed: int) -> None:
     assert check_seed(seed) is None, FOUND[seed]
@@ -87,13 +88,13 @@ def test_waiting_sum_ends_with_every_awaited_twin_under_faults(offset: int) -> N
 # ---------------------------------------------------------------------- faults of ours are found
 
 
-@pytest.mark.slow
 def test_fault_simulator_detects_secure_aggregation_state_lost_in_crash(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Contributor, "restore", lambda self: None)
-    failures = filter(None, map(check_seed, range(FIRST_SECURE_SEED, FIRST_SECURE_SEED + 200)))
-    assert re.search("two sums|same masks", next(failures).problem)
+    failure = check_seed(FIRST_SECURE_SEED + 60)
+    assert failure
+    assert re.search("two sums|same masks", failure.problem)
 
 
 def _lose_share(self: PushSum, own: SharedModel, fanout: int, failed: int) -> Any:
@@ -151,16 +152,22 @@ BREAKAGES = {
     ),
     "no lag is reported": (LagTracker, "find_twins_behind", lambda self: set(), "unreported"),
 }
+# The first seed that shows a bug, if it is not among the first few from 40.
+FIRST_SEEDS = {
+    "mass is lost": 64,
+    "a tree weights all twins alike": 67,
+    "skipped rounds are not excused": 60,
+}
 
 
 @pytest.mark.parametrize("breakage", BREAKAGES)
-@pytest.mark.slow
 def test_fault_simulator_detects_injected_bug(
     breakage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     owner, name, broken, pattern = BREAKAGES[breakage]
     monkeypatch.setattr(owner, name, broken)
-    found = next(failure for seed in range(40, 240) if (failure := check_seed(seed)))
+    seeds = range(FIRST_SEEDS.get(breakage, 40), 240)
+    found = next(failure for seed in seeds if (failure := check_seed(seed)))
     assert re.search(pattern, found.problem)
 
 

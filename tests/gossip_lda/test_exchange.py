@@ -193,6 +193,7 @@ def test_record_that_arrives_just_before_the_end_is_calibrated_by_all(tmp_path: 
     assert_pooled(outcome, draw_all(run))
 
 
+@pytest.mark.slow
 def test_gossip_lda_small_site_shares_nothing_but_receives_global_head(
     deliveries: list[str], tmp_path: Path
 ) -> None:
@@ -257,6 +258,7 @@ def test_gossip_lda_excludes_implausible_statistics_at_all_twins(
     assert all(event.excluded.keys() == {"ct-02"} for event in get_last(outcome).values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attackers", [(), slow(("ct-02",)), slow(("ct-02", "ct-06"))])
 @pytest.mark.parametrize("suspects", ["name", slow("drop")])
 def test_gossip_lda_flags_or_drops_twins_with_flipped_labels(
@@ -298,6 +300,7 @@ class Equivocating(Records):
         return exchange
 
 
+@pytest.mark.slow
 def test_gossip_lda_excludes_twin_that_signs_conflicting_statistics(tmp_path: Path) -> None:
     run = make_sites(exchange=Equivocating(head="shared"))
     outcome = simulate(run, tmp_path)

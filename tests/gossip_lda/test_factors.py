@@ -123,6 +123,7 @@ def test_rank_above_the_image_count_is_refused_except_for_key_slices() -> None:
     assert not is_refused(record, has_key_slices=True)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(st.dictionaries(st.integers(0, 450), st.sampled_from([0, 1, 124, 127, 128, 255])))
 def test_damaged_factor_is_refused_or_adds_up_to_finite_values(changes: dict[int, int]) -> None:

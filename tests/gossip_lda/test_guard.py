@@ -122,6 +122,7 @@ def test_small_record_with_high_leverage_is_left_out_of_a_regression() -> None:
     assert site.head[0][0, 0] > 0.9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", keep_fast([REGRESSION, 2, 8], 1))
 def test_honest_peers_are_kept_also_by_a_site_that_lacks_classes(classes: int) -> None:
     for seed in range(100, 110):
@@ -130,6 +131,7 @@ def test_honest_peers_are_kept_also_by_a_site_that_lacks_classes(classes: int) -
         assert site.left_out == ()
 
 
+@pytest.mark.slow
 def test_twins_leave_out_a_forger_in_every_round_and_name_it_in_a_note(tmp_path: Path) -> None:
     pixels = np.tile(2 * CENTRES[1] - CENTRES[0], (3000, 1))
     pixels += 0.5 * np.random.default_rng(0).normal(size=pixels.shape)

@@ -37,6 +37,7 @@ MODES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", keep_fast(MODES, "records"))
 def test_site_with_flipped_labels_ignores_its_peers_and_saves_its_own_head(
     tmp_path: Path, mode: str

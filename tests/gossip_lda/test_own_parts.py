@@ -226,6 +226,7 @@ def test_alike_peer_counts_as_different_only_if_it_outweighs_most_sites_and_the_
     assert difference == pytest.approx(expected, abs=0.1)
 
 
+@pytest.mark.slow
 def test_class_shares_of_a_site_shift_its_head_no_more_than_the_shared_head() -> None:
     peer = make_record(draw_rows(1, 400))
     test = move(draw_rows(99, 400), 4 * AXES[2])

@@ -47,6 +47,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sparse", [True, slow(False)])
 @pytest.mark.parametrize("setting", keep_fast(SETTINGS, "three_rounds"))
 def test_sites_choose_top_slice_pooling_over_mean_only_for_lesions_in_few_slices(

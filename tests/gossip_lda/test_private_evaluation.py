@@ -117,6 +117,7 @@ def charges(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return charged
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("consenting", [NAMES, NAMES[2:], ()])
 def test_dp_score_histogram_uses_only_consenting_sites_but_keeps_full_noise(
     consenting: tuple[str, ...], charges: list[int], totals: dict[str, Any], tmp_path: Path
@@ -137,6 +138,7 @@ def test_dp_score_histogram_uses_only_consenting_sites_but_keeps_full_noise(
     assert len(charges) == PATIENTS * (4 + len(consenting))
 
 
+@pytest.mark.slow
 def test_twin_that_declines_between_the_sums_adds_only_noise_to_the_second(
     charges: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,6 +155,7 @@ def test_twin_that_declines_between_the_sums_adds_only_noise_to_the_second(
     assert len(charges) == PATIENTS * (4 + 2)
 
 
+@pytest.mark.slow
 def test_message_sizes_do_not_reveal_whether_sites_have_test_patients(tmp_path: Path) -> None:
     def list_messages(test_patients: int) -> list[object]:
         conduct(replace(make_sites(), test_patients=test_patients), wire := Wire(), tmp_path)
@@ -239,6 +242,7 @@ def test_corrupted_secure_aggregation_input_gives_no_dp_evaluation_scores(
         assert summed.problem
 
 
+@pytest.mark.slow
 def test_member_cannot_forge_consent_of_another_site_to_test_scores(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

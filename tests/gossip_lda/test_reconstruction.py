@@ -108,6 +108,7 @@ def test_malicious_weights_reconstruct_images_from_noise_free_statistics(tmp_pat
     assert np.mean(measure_errors(products, images) < 3) > 0.3
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("gain", [1, 4, 30])
 def test_dp_statistics_prevent_image_reconstruction_by_malicious_weights(
     gain: float, tmp_path: Path

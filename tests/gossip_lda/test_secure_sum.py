@@ -141,6 +141,7 @@ def test_secure_aggregation_lda_logits_match_centralised_lda(tmp_path: Path) -> 
     assert [event.members for event in outcome.of(events.SecureSumCompleted)] == [7] * 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("twins", [24, slow(100)])
 def test_secure_sum_of_many_twins_fits_the_size_limit_of_messages(
     twins: int, tmp_path: Path
@@ -151,6 +152,7 @@ def test_secure_sum_of_many_twins_fits_the_size_limit_of_messages(
     assert [event.members for event in outcome.of(events.SecureSumCompleted)] == [twins] * twins
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "honest"), [("private", 1), slow("both", 6)])
 def test_aggregated_dp_statistics_have_expected_noise_variance(
     kind: str, honest: int, totals: dict[str, Any], tmp_path: Path
@@ -230,6 +232,7 @@ def test_crashed_twin_does_not_release_dp_statistics_twice(
     }
 
 
+@pytest.mark.slow
 def test_aborted_secure_aggregation_completes_when_member_returns(tmp_path: Path) -> None:
     run = make_sites("both", rounds=6, incidents=[Crash("ct-04", 0.95, 12.0)])
     outcome = simulate(run, tmp_path)

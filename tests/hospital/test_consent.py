@@ -345,6 +345,7 @@ def test_run_folder_of_different_federation_is_not_resumed(federated_sites: Path
     assert read_error(check(federated_sites)).startswith(codes.INVALID_FEDERATION)
 
 
+@pytest.mark.slow
 def test_site_requiring_secure_aggregation_rejects_group_size_of_two(federated_sites: Path) -> None:
     set_limits(federated_sites, require_secure_aggregation=True)
     assert (
@@ -385,6 +386,7 @@ def test_federate_command_rejects_missing_duplicate_or_invalid_site_identities(
     assert read_error(federate(federated_sites)).startswith(codes.INVALID_FEDERATION)
 
 
+@pytest.mark.slow
 def test_new_federation_member_requires_site_operator_confirmation(federated_sites: Path) -> None:
     fingerprint = read_fingerprint(federate(federated_sites, sites="north south"))
     join = ("site", "service", "lung.federation", "--accept", fingerprint)

@@ -73,6 +73,7 @@ def simulate_models(run: Toy, folder: Path) -> dict[str, str]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", keep_fast(KINDS, "plain"))
 def test_live_nodes_with_clock_skew_produce_same_models_as_simulation(
     kind: str, tmp_path: Path

@@ -152,6 +152,7 @@ def test_message_upload_resumes_at_offset_and_is_idempotent(sites: Sites) -> Non
     asyncio.run(check())
 
 
+@pytest.mark.slow
 def test_gateway_enforces_message_size_limit_and_disk_quota(sites: Sites) -> None:
     largest = bytes(MESSAGE_BYTES)
 

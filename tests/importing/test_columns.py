@@ -48,6 +48,7 @@ def read_column(name):
     return [row[name] for row in rows]
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize(
     ("header", "line"),
     [
@@ -168,6 +169,7 @@ def test_structure_that_is_never_tested_stops_until_the_structures_are_named():
     assert "masks of 1 structure" in new("--classes=1")
 
 
+@pytest.mark.slow
 def test_volumes_whose_masks_do_not_fit_are_reported_by_new():
     for number in range(8):
         volume, mask = make_volume(number)
@@ -179,6 +181,7 @@ def test_volumes_whose_masks_do_not_fit_are_reported_by_new():
     assert re.search(r"found 6 volumes(?s:.*)left out +2 of .*E342", output)
 
 
+@pytest.mark.slow
 def test_contact_sheet_is_private_and_written_only_on_request():
     write_table("file,label", "{n},{ill}")
     new()

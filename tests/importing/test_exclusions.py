@@ -49,6 +49,7 @@ def labels():
     return labels
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["import s.yaml --replace", "new s --data data --force"])
 def test_corrected_label_arrives_and_excluded_patient_stays_out(labels, command):
     write_labels(labels | {20: "b"})
@@ -58,6 +59,7 @@ def test_corrected_label_arrives_and_excluded_patient_stays_out(labels, command)
     assert len(list_used()) == 39
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("option", ["", "--keep", "--replace"])
 def test_new_file_of_excluded_patient_is_excluded(labels, option):
     write_labels(labels | {107: "b", 108: "a"})
@@ -65,6 +67,7 @@ def test_new_file_of_excluded_patient_is_excluded(labels, option):
     assert list_excluded().keys() == {"img/7.png", "img/107.png"}
 
 
+@pytest.mark.slow
 def test_exclusion_outlasts_the_absence_of_its_file(labels):
     Path("data/img/7.png").unlink()
     write_labels({number: label for number, label in labels.items() if number != 7})
@@ -87,6 +90,7 @@ def test_exclusion_follows_a_file_into_another_class_folder(option):
     assert len(list_used()) == 39
 
 
+@pytest.mark.slow
 def test_exclusion_that_the_source_lifts_is_lifted(labels):
     source = Path("data/labels.csv")
     for cell, count in (("yes", 39), ("", 40)):
@@ -98,6 +102,7 @@ def test_exclusion_that_the_source_lifts_is_lifted(labels):
         assert len(list_used()) == count
 
 
+@pytest.mark.slow
 def test_excluded_mask_stays_out_after_its_files_were_removed():
     for number in range(24):
         write_file(Path(f"data/images/{number}.png"), make_noise(number))
@@ -129,6 +134,7 @@ def test_excluded_picture_with_boxes_stays_out_after_a_box_was_corrected(is_remo
     assert list_used() == {f"{number}.png" for number in range(24) if number != 7}
 
 
+@pytest.mark.slow
 def test_column_named_original_does_not_change_the_split():
     for number in range(40):
         write_file(Path(f"{number}.png"), make_noise(number))

@@ -31,6 +31,7 @@ def check_faults(data: Path, expected: set[tuple[str, str]]) -> None:
         assert "Meier" not in str(messages)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("image", "mask"),
     [
@@ -56,6 +57,7 @@ def test_pointer_blank_image_and_missing_mask_are_named(
     check_faults(data, {("E330", "0"), ("E332", "1"), *[("E343", "2")] * bool(mask)})
 
 
+@pytest.mark.slow
 def test_pointer_and_blank_slice_among_dicom_files_are_named(tmp_path: Path) -> None:
     for k in range(6):
         folder = tmp_path / "data" / ("ill" if k % 2 else "well") / f"Meier{k}"

@@ -99,6 +99,7 @@ def run_and_evaluate(name, suffix="", *options):
     return mean, scores.get("classifier") or scores["detector"], weights
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", keep_fast(ALL_LAYOUTS, layouts.kaggle_with_nested_copy))
 def test_messy_data_set_layout_loads_same_data_as_clean_label_table(layout):
     write_dirty_and_clean(layout, PICTURES)
@@ -184,6 +185,7 @@ def test_training_on_messy_csv_export_gives_same_scores_as_clean_label_table(
     assert run_and_evaluate("data", ".yaml", *answer) == run_and_evaluate("clean", ".yaml")
 
 
+@pytest.mark.slow
 def test_generated_config_reports_mask_files_and_skips_damaged_image():
     layouts.busi(DATA, PICTURES)
     write_file(next(DATA.rglob("*(3).png")), b"cut")
@@ -253,6 +255,7 @@ def test_missing_image_is_not_replaced_by_file_of_same_name_in_other_split():
     assert "no such file" in get_detail(starter, "left out")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rival", ["table", slow("coco"), slow("boxes and table"), slow("folders")])
 def test_conflicting_label_sources_raise_error_that_labels_option_resolves(rival):
     write_images(DATA, PICTURES, "{label}/{n}.png")

@@ -181,6 +181,7 @@ def start(root, **options):
     return load_scenario(starter.path).data.source
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["classification", "multilabel"])
 def test_guessed_groups_stay_together_but_are_no_patients(tmp_path, task):
     root = tmp_path / "data"
@@ -197,6 +198,7 @@ def test_guessed_groups_stay_together_but_are_no_patients(tmp_path, task):
     assert {row["patient"] for row in read_rows(source.manifest)} == {""}
 
 
+@pytest.mark.slow
 def test_plan_counts_guessed_groups_as_blocks_and_not_as_images(tmp_path):
     root = tmp_path / "data"
     write(root, "{c}/{word} ({z}).png")
@@ -208,6 +210,7 @@ def test_plan_counts_guessed_groups_as_blocks_and_not_as_images(tmp_path):
     assert 4 * sum(data["tests"]["own"].values()) == data["test"]
 
 
+@pytest.mark.slow
 def test_notes_on_guessed_groups_warn_but_do_not_claim_a_split_of_single_images(tmp_path):
     root = tmp_path / "data"
     write(root, "{c}/{word} ({z}).png")
@@ -220,6 +223,7 @@ def test_notes_on_guessed_groups_warn_but_do_not_claim_a_split_of_single_images(
     assert "single images" not in notes
 
 
+@pytest.mark.slow
 def test_one_image_per_patient_with_split_groups_is_refused(tmp_path):
     root = tmp_path / "data"
     write(root, "{c}/{word} ({z}).png")
@@ -230,6 +234,7 @@ def test_one_image_per_patient_with_split_groups_is_refused(tmp_path):
     assert raised.value.code == codes.PATIENT_IDENTITY
 
 
+@pytest.mark.slow
 def test_template_that_new_suggests_states_the_guessed_groups_as_patients(tmp_path):
     write(tmp_path / "data", "{c}/{p} ({z}).png")
     starter = write_starter_scenario(str(tmp_path / "s"), tmp_path / "data")
@@ -263,6 +268,7 @@ def test_repeated_volumes_of_a_patient_get_one_group_in_the_table(tmp_path, imag
     assert (len(rows), len(pairs), len(dict(pairs))) == (30, 10, 10)
 
 
+@pytest.mark.slow
 def test_given_split_of_boxes_is_kept_and_noted_if_it_divides_groups(tmp_path):
     root = tmp_path / "data"
     names = write(root, "{leaky}/images/{p}_{z}_png.rf.{hash}.png")
@@ -274,6 +280,7 @@ def test_given_split_of_boxes_is_kept_and_noted_if_it_divides_groups(tmp_path):
     assert Counter(sample.split for sample in samples) == {"train": 72, "test": 24}
 
 
+@pytest.mark.slow
 def test_split_column_of_the_user_wins_over_groups_in_names(tmp_path):
     root = tmp_path / "data"
     names = [Path(name).name for name in write(root, "{p}_{z}.png")]
@@ -286,6 +293,7 @@ def test_split_column_of_the_user_wins_over_groups_in_names(tmp_path):
     assert "divides 24 groups" in get_detail(starter, "warning")
 
 
+@pytest.mark.slow
 def test_augmented_copies_share_a_part_without_counting_as_patients(tmp_path):
     write(tmp_path / "data", "{c}/{n}.png", "{c}/{n}_flip.png")
     catalogue = import_source(tmp_path / "data", size=16).list_samples({}, 0)

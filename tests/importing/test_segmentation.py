@@ -76,6 +76,7 @@ def list_hidden(source: Any) -> set[VoxelOutcome]:
     return {outcome for outcome in HIDDEN if outcome in notes}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shift", [0, 1024])
 @pytest.mark.parametrize(("inside", "around"), [(-550, -850), (70, 30), slow(900, 40)])
 def test_window_shows_the_structure_and_its_surroundings(
@@ -88,6 +89,7 @@ def test_window_shows_the_structure_and_its_surroundings(
     assert not list_hidden(source)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("axes", [(0, 1, 2), slow((2, 0, 1))])
 @pytest.mark.parametrize(("slice_mm", "context"), [(1, 2), slow(5, 0)])
 def test_spacing_and_context_follow_the_voxels_in_any_axis_order(
@@ -126,6 +128,7 @@ def test_large_slices_are_coarsened_to_one_patch_unless_a_structure_is_thin(
     assert scenario.task.balance == balance
 
 
+@pytest.mark.slow
 def test_structure_on_one_side_is_not_mirrored_however_the_files_are_oriented(
     tmp_path: Path,
 ) -> None:
@@ -139,6 +142,7 @@ def test_structure_on_one_side_is_not_mirrored_however_the_files_are_oriented(
     assert scenario.task.rotation == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faulty", [0, slow(1)])
 def test_test_masks_do_not_affect_the_settings(tmp_path: Path, faulty: int) -> None:
     lines = [f"images/{k}.nii,masks/{k}.nii,patient-{k}" for k in range(CASES + faulty)]
@@ -161,6 +165,7 @@ def test_test_masks_do_not_affect_the_settings(tmp_path: Path, faulty: int) -> N
     assert load_starter(tmp_path) != scenario
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("inside", "around", "expected"),
     [
@@ -176,6 +181,7 @@ def test_soft_tissue_window_warns_only_if_the_outline_is_lost(
     assert list_hidden(replace(source, window=(40, 400))) == expected
 
 
+@pytest.mark.slow
 def test_coarse_spacing_warns_if_most_of_a_structure_is_lost(tmp_path: Path) -> None:
     source = make_starter(tmp_path, side=9, left=11).data.source
     assert list_hidden(replace(source, spacing=(1, 8, 8))) == {VoxelOutcome.COARSE}
@@ -268,6 +274,7 @@ def test_starter_is_the_same_if_a_quota_refuses_the_originals(
     assert load_starter(tmp_path) == expected
 
 
+@pytest.mark.slow
 def test_original_is_not_used_after_its_file_changed(tmp_path: Path, cache: Path) -> None:
     source = replace(make_starter(tmp_path).data.source, spacing=(2.0, 2.0, 2.0))
     with source.keep_originals() as originals:

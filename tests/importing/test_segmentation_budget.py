@@ -50,6 +50,7 @@ def count_patches(scenario: Any) -> int:
     return int(scenario.rounds * training.steps * training.batch * scenario.task.patches)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("minutes", "levels", "rate"), [(0.05, 3, 0.01), slow(1, 4, 0.005), slow(100, 5, 0.0025)]
 )
@@ -93,6 +94,7 @@ def test_default_training_doubles_with_eight_times_the_cases(tmp_path: Path) -> 
     assert count_patches(many) == pytest.approx(2 * count_patches(few), rel=0.15)
 
 
+@pytest.mark.slow
 def test_budget_for_an_archive_is_divided_among_the_twins_of_the_scenario(tmp_path: Path) -> None:
     images = np.random.default_rng(0).integers(0, 255, (40, 32, 32), np.uint8)
     masks = np.zeros_like(images)

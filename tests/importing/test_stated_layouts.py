@@ -67,6 +67,7 @@ def read_printed_options(data):
     return ImportOptions(**{topic: own[1] for topic, own in words.items()})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("examples", [15, slow(60), sweep(300)])
 def test_stated_and_printed_templates_give_the_table_of_the_layout(tmp_path, examples):
     @settings(max_examples=examples, database=None, phases=[Phase.generate], deadline=None)
@@ -199,6 +200,7 @@ def test_table_copies_usable_columns_but_no_names_birth_dates_or_ids(tmp_path):
     assert filled == ["file", "label", "patient", "age", "sex"]
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(
     ("cells", "is_copied"),
     [

@@ -357,6 +357,7 @@ def test_starter_scenario_labels_extensionless_dicom_by_class_folder():
     assert (catalogue.classes, count_patients(catalogue)) == (CLASSES, 8)
 
 
+@pytest.mark.slow
 def test_new_command_asks_for_label_csv_for_unlabelled_pacs_export():
     write_dicom(f"{SECRET}{{}}{{}}")
     shutil.make_archive(str(DATA / "one"), "zip", DATA / f"{SECRET}spot0")
@@ -375,6 +376,7 @@ def test_new_command_asks_for_label_csv_for_unlabelled_pacs_export():
     assert count_patients(plan_starter()[1]) == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("image", "mask"),
     [
@@ -425,6 +427,7 @@ def test_starter_scenario_omits_rtstruct_names_unique_to_one_patient():
     assert source.read(catalogue.samples[:1]).masks[0].any()
 
 
+@pytest.mark.slow
 def test_generated_label_csv_is_owner_only_and_not_overwritten():
     write_volumes("{1}/{0}.nii.gz")
     source, catalogue, _ = plan_starter()

@@ -57,6 +57,7 @@ def read(root: Path, **options: str) -> Volumes:
     return source
 
 
+@pytest.mark.slow
 def test_totalsegmentator_folder_provides_structures_sites_and_splits(root: Path) -> None:
     source = read(root)
     catalogue = source.list_samples({}, 0)
@@ -72,6 +73,7 @@ def test_totalsegmentator_folder_without_import_is_refused(root: Path) -> None:
         Volumes(str(root), structures={"liver": "liver"}).list_samples({}, 0)
 
 
+@pytest.mark.slow
 def test_totalsegmentator_missing_mask_file_counts_as_unannotated(root: Path) -> None:
     (root / "s0001/segmentations/spleen.nii.gz").unlink()
     source = read(root)

@@ -76,6 +76,7 @@ def equal(one: Tensor, other: Tensor) -> bool:
     return torch.equal(one, other) and one.stride() == other.stride() and one.dtype == other.dtype
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", keep_fast(BACKBONES, "compact"))
 def test_frozen_features_are_independent_of_batch_composition(
     models: dict[str, FlatModule], name: str

@@ -30,6 +30,7 @@ class Annealed(nn.Module):
         return torch.div(self.head(self.norm(images).flatten(1)), 1 + self.steps / 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [{"transfer": "fedbn"}, slow({"method": "scaffold"}), slow({"algorithm": "ditto:Ditto"})],

@@ -78,6 +78,7 @@ def answers(draw: st.DrawFn) -> tuple[torch.Tensor, torch.Tensor]:
     return torch.tensor(values, dtype=torch.float32), torch.tensor(labels)
 
 
+@pytest.mark.slow
 @given(answers())
 @example((torch.tensor([[0.0, -2.0, 1.0], [-1.0, 0.0, -3.0]]), torch.tensor([0, 1])))  # a tie
 def test_classification_metrics_match_reference_formulas(

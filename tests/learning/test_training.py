@@ -67,6 +67,7 @@ def study(
     )  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_local_training_improves_auroc_on_held_out_data(model: FlatModule, start: Vector) -> None:
     cohort, unseen = blobs(96), blobs(64, seed=1)
     before = score_model(model, start, unseen, 2)

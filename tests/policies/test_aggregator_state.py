@@ -47,6 +47,7 @@ def test_centred_clipping_clips_outlier_around_previous_aggregate(centred_clippi
     assert second.vector.tolist() == [1.75 - 0.25, 2 + 0.25 * 5]
 
 
+@pytest.mark.slow
 def test_aggregator_state_is_restored_exactly_after_crash(
     centred_clipping: Any, tmp_path: Path
 ) -> None:

@@ -63,6 +63,7 @@ def test_policy_package_exports_match_type_stub() -> None:
     assert typed == {name: getattr(policies, name) for name in dir(policies)}
 
 
+@pytest.mark.slow
 def test_policy_package_exports_are_lazy_and_do_not_import_torch() -> None:
     program = (
         "import sys, p2pftl.policies; print('numpy' in sys.modules);"

@@ -48,6 +48,7 @@ def test_push_sum_shares_are_equal_or_announced(
     assert bool(describe_unequal_shares(predicted)) != is_equal
 
 
+@pytest.mark.slow
 def test_push_sum_stays_bounded_when_a_twin_with_little_mass_is_cut_off(tmp_path: Path) -> None:
     incidents = [Partition((("ct-05",),), 6, None, unit="rounds"), Outage("ct-02", 4.0, 9.0)]
     link = Link(loss=0.2)

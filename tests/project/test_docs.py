@@ -455,6 +455,7 @@ def test_run_folder_docs_list_every_event_type_and_field() -> None:
     }
 
 
+@pytest.mark.slow
 def test_run_folder_docs_list_every_summary_key_and_output_file(
     docs_folder: Path, examples: None
 ) -> None:

@@ -15,6 +15,7 @@ from tests.project.check_source import find_faults
 CORE = ("twin.twin", "twin.cloud", "simulation.local", "simulation.scheduler")
 
 
+@pytest.mark.slow
 def test_core_modules_do_not_import_heavy_dependencies() -> None:
     program = (
         f"import sys, {', '.join(f'p2pftl.{module}' for module in CORE)};"

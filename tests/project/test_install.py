@@ -110,6 +110,7 @@ def install(folder: Path, indexes: Indexes, **variables: str) -> tuple[str, str]
     return metadata.stem.removeprefix("torch-"), output
 
 
+@pytest.mark.slow
 def test_machine_without_gpu_gets_cpu_build_and_is_told(tmp_path: Path, indexes: Indexes) -> None:
     version, output = install(tmp_path, indexes)
     assert version == "1.0+cpu"

@@ -102,6 +102,7 @@ def test_bundled_scenario_compiles_with_patient_disjoint_splits(
         assert not (train | validation) & test
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "path", [path for path in SCENARIOS if is_self_contained(path)], ids=lambda path: path.stem
 )
@@ -165,6 +166,7 @@ def test_quickstart_scenario_has_six_twins_baselines_and_network_faults() -> Non
     assert {("outage", "ct-05"), ("slow_link", "ct-01")} <= kinds
 
 
+@pytest.mark.slow
 def test_quickstart_twins_learn_from_more_sites_until_absent_twin_catches_up(
     tmp_path: Path,
 ) -> None:

@@ -59,6 +59,7 @@ def test_stored_results_cover_all_configured_variants_and_seeds(name: str) -> No
         assert counts == {len(scenario["seeds"])}
 
 
+@pytest.mark.slow
 def test_regenerating_results_page_restores_edited_number(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

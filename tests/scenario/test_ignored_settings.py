@@ -91,6 +91,7 @@ def test_every_config_key_is_covered_by_ignored_setting_check_or_exempt() -> Non
     assert {*list_keys(Scenario), *nested} == {*CHANGES, *" ".join(EXEMPT.values()).split()}
 
 
+@pytest.mark.slow
 def test_distillation_setting_with_central_server_is_reported_as_ignored(tmp_path: Path) -> None:
     file = write_textbook_scenario(tmp_path, knowledge="distil")
     result = run_locally(file, "--no-report", out=tmp_path / "run")

@@ -468,6 +468,7 @@ def test_scenario_supports_yaml_aliases_and_merge_keys(write: Write) -> None:
     ) == ("GE", 0.5, 2.0)
 
 
+@pytest.mark.slow
 def test_load_scenario_raises_no_unhandled_exception_on_wrong_value_types(write: Write) -> None:
     """Every key with every kind of wrong value."""
     values = [

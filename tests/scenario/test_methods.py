@@ -180,6 +180,7 @@ def test_swapped_policy_is_named_beside_the_method(
     assert describe_method(load_scenario(write(tmp_path, **keys))) == expected
 
 
+@pytest.mark.slow
 def test_results_of_a_run_carry_the_method_and_its_swapped_policy(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

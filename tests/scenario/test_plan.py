@@ -173,6 +173,7 @@ def test_plan_warns_about_incident_scheduled_after_run_ends(
     ]
 
 
+@pytest.mark.slow
 def test_plan_command_prints_topology_rounds_incidents_classes_and_seed(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
@@ -313,6 +314,7 @@ def test_fault_days_round_trip_exactly_through_seconds(day_s: float) -> None:
 # ---------------------------------------------------------------------- who shares a process
 
 
+@pytest.mark.slow
 @given(
     twins=st.integers(2, 40),
     cores=st.integers(1, 8),
@@ -432,6 +434,7 @@ class Crashing:
 # ---------------------------------------------------------------------- what an actor gets
 
 
+@pytest.mark.slow
 def test_participant_factory_pickles_without_cache_or_pixels(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
@@ -673,6 +676,7 @@ def test_network_partition_blocks_messages_until_healed(
     assert all(side[sender] == side[event.twin] for event in merged for sender in event.weights)
 
 
+@pytest.mark.slow
 def test_plan_builds_without_importing_torch_given_precomputed_model_info(tmp_path: Path) -> None:
     file = Path(__file__).parents[2] / "scenarios" / "quickstart.yaml"
     answers: list[Any] = []

@@ -86,6 +86,7 @@ def test_settings_and_incidents_under_test_are_all_that_exist():
     assert {*IMAGE_INCIDENTS, *STATE_INCIDENTS, "outage"} == {*FAULT_KINDS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", keep_fast([*SLICES, *VOLUMES, *WITHOUT_DEVICE, *WITHOUT_HU], "dicom")
 )
@@ -306,6 +307,7 @@ def test_incident_shifts_stored_volumes_until_their_quarantine(kind, sources, tm
     assert np.array_equal(read_at(link, 11), before)
 
 
+@pytest.mark.slow
 def test_local_baseline_of_private_run_gets_the_same_images_after_an_incident(sources, tmp_path):
     step = {"kind": "hu_step", "twin": "ct-01", "at": 1, "hu": 100}
     write_pictures(tmp_path / "public", 0, learnable=True, count=100)  # the default is slow to draw

@@ -29,6 +29,7 @@ def editor() -> jsonschema.protocols.Validator:
     return jsonschema.Draft202012Validator(described)
 
 
+@pytest.mark.quick_cases(10)
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.name)
 def test_json_schema_accepts_every_bundled_scenario(
     editor: jsonschema.protocols.Validator, path: Path

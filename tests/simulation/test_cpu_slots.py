@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from p2pftl.simulation.cpu_slots import CpuSlots
 from tests.support.waiting import PATIENCE
 
@@ -32,6 +34,7 @@ with CpuSlots(Path(sys.argv[1]), 1).acquire():
 """
 
 
+@pytest.mark.slow
 def test_cpu_slots_limit_number_of_concurrent_processes(tmp_path: Path) -> None:
     workers = [
         subprocess.Popen(

@@ -50,6 +50,7 @@ RUNS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policies", keep_fast(RUNS.values(), RUNS["synchronous"]), ids=RUNS)
 @pytest.mark.parametrize("seeds", keep_fast([range(1), range(1, 10)], range(1)), ids=str)
 def test_local_executor_results_are_independent_of_execution_order(

@@ -34,6 +34,7 @@ POLICIES: Mapping[str, Mapping[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", keep_fast([3, 17, 50], 17))
 @pytest.mark.parametrize("policy", keep_fast(POLICIES, "synchronous"))
 def test_repeatedly_resumed_run_matches_uninterrupted_run(

@@ -103,6 +103,7 @@ class Frail(LocalExecutor):
 # ---------------------------------------------------------------------- safe times
 
 
+@pytest.mark.slow
 @PACES
 @pytest.mark.parametrize("shuffle", keep_fast([None, 0, 1, 2], 0))
 def test_scheduler_never_advances_receiver_past_undelivered_message(

@@ -11,6 +11,8 @@ import lzma
 import re
 import sqlite3
 import sys
+from annotationlib import Format, get_annotations
+from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
@@ -73,8 +75,9 @@ def list_keys(value: object, path: str = "") -> Iterator[str]:
 
 def list_fields(*kinds: type, with_types: bool = False) -> Iterator[str]:
     for kind in kinds:
+        types = ChainMap(*(get_annotations(base, format=Format.STRING) for base in kind.__mro__))
         for item in dataclasses.fields(kind):
-            yield f"{kind.__name__}.{item.name}" + (f": {item.type}" if with_types else "")
+            yield f"{kind.__name__}.{item.name}" + (f": {types[item.name]}" if with_types else "")
 
 
 def list_columns(file: Path) -> list[str]:
@@ -223,6 +226,7 @@ RENUMBER = {
 RESUME = "run --resume stopped --executor local --trust"
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("file", "command"),
     [

@@ -138,6 +138,7 @@ def test_stopped_run_keeps_its_split_also_when_it_is_resumed_with_its_scenario(
     assert list_losses(folder / "stopped-skewed") == pytest.approx(expected, ROUNDING)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_comparison_is_repeated_without_losing_a_run(release: str, tmp_path: Path) -> None:
     folder = unpack_release(release, tmp_path, "project")

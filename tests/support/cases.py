@@ -1,10 +1,13 @@
 """Split the cases of a test between `make test`, `make test-all` and `make test-sweeps`."""
 
-from collections.abc import Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
 from typing import Any
 
 import pytest
+
+_GOLDEN_RATIO = (1 + 5**0.5) / 2  # its multiples spread evenly
 
 
 def slow(*values: Any, id: str | None = None) -> Any:
@@ -15,11 +18,6 @@ def slow(*values: Any, id: str | None = None) -> Any:
 def sweep(*values: Any, id: str | None = None) -> Any:
     """Return one case of a parametrised test, for the nightly sweeps."""
     return pytest.param(*values, id=id, marks=pytest.mark.sweep)
-
-
-def keep_few(cases: Iterable[Any], *kept: Any) -> list[Any]:
-    """Return the cases of a parametrised test; all that are not in `kept` go to the sweeps."""
-    return [case if case in kept else sweep(case) for case in cases]
 
 
 def keep_fast(cases: Iterable[Any], *fast: Any) -> list[Any]:
@@ -48,3 +46,25 @@ def cross(sweeps: int = 1, **axes: Mapping[str, Any]) -> pytest.MarkDecorator:
         for keys in product(*axes.values())
     ]
     return pytest.mark.parametrize(tuple(axes), cases)
+
+
+def mark_surplus_cases(items: Sequence[pytest.Item]) -> None:
+    """Apply the marks `quick_cases(count)` and `slow_cases(count)` to the collected cases."""
+    _mark_surplus([item for item in items if _get_tier(item) == "quick"], "quick_cases", "slow")
+    _mark_surplus([item for item in items if _get_tier(item) == "slow"], "slow_cases", "sweep")
+
+
+def _get_tier(item: pytest.Item) -> str:
+    return next(filter(item.get_closest_marker, ("sweep", "slow")), "quick")
+
+
+def _mark_surplus(items: Sequence[pytest.Item], limit: str, tier: str) -> None:
+    tests = defaultdict(list)
+    for item in items:
+        if mark := item.get_closest_marker(limit):
+            tests[item.nodeid.partition("[")[0], mark.args[0]].append(item)
+    for (_, count), cases in tests.items():
+        # A constant step could always meet the same value of a second parameter.
+        order = sorted(range(len(cases)), key=lambda place: place * _GOLDEN_RATIO % 1)
+        for place in order[count:]:
+            cases[place].add_marker(tier)

@@ -51,6 +51,7 @@ def test_scheduled_twin_absences_hit_the_same_rounds_under_every_method(
     }
 
 
+@pytest.mark.slow
 def test_random_twin_dropout_removes_same_number_of_twins_in_each_round(tmp_path: Path) -> None:
     absences = {"kind": "absences", "share": 0.5, "length": 1, "until": 5, "unit": "rounds"}
     means = run_with_incidents(tmp_path, "fedavg", absences).of(events.CloudMerged)

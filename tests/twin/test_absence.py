@@ -85,6 +85,7 @@ RETURNS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.quick_cases(3)
 @cross(absence={name: name for name in RETURNS}, method={name: name for name in METHODS})
 def test_returning_twin_undoes_no_training_and_contributes_again(
     method: str, absence: str, tmp_path: Path
@@ -117,6 +118,7 @@ def test_asynchronous_twin_that_joins_takes_the_model_of_its_peers(tmp_path: Pat
     assert min(merge.t for merge in merges if "ct-04" in merge.weights) > first.t + 0.5
 
 
+@pytest.mark.quick_cases(3)
 @each_method
 def test_twin_that_leaves_costs_one_deadline_at_most(method: str, tmp_path: Path) -> None:
     keys = {"topology": Complete(twins=4).build(1), "rounds": 6}
@@ -153,6 +155,7 @@ STRAGGLERS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.quick_cases(2)
 @cross(case={name: name for name in STRAGGLERS}, method={name: name for name in METHODS})
 def test_slow_twin_contributes_even_if_it_misses_every_deadline(
     method: str, case: str, tmp_path: Path
@@ -180,6 +183,7 @@ def test_slow_twin_contributes_over_one_way_links(tmp_path: Path) -> None:
     assert simulate(run, tmp_path).vectors["ct-02"][4] > 0.15
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["secure tree", slow("secure fedavg"), slow("fedavg")])
 def test_late_training_enters_exactly_one_mean(method: str, tmp_path: Path) -> None:
     outcome = simulate(build_run(method, **STRAGGLERS["between paced rounds"]), tmp_path)
@@ -333,6 +337,7 @@ def test_absent_hybrid_twin_takes_a_model_only_just_before_it_returns(
     assert outcome.vectors["ct-04"].sum() == pytest.approx(ROUNDS)
 
 
+@pytest.mark.quick_cases(5)
 @each_method
 def test_roles_of_a_twin_that_is_absent_by_round_are_events(method: str, tmp_path: Path) -> None:
     outcome = simulate(build_run(method, rounds=6, absent_rounds={"ct-04": [(1, 4)]}), tmp_path)

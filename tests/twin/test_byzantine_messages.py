@@ -72,6 +72,7 @@ def list_accusations(outcome: Outcome) -> set[tuple[str, str]]:
     return {(one.sender, one.code) for one in refusals if one.code in DISHONEST_CODES}
 
 
+@pytest.mark.quick_cases(10)
 @pytest.mark.parametrize(
     ("kind", "changes", "code"),
     [
@@ -176,6 +177,7 @@ def test_update_from_non_neighbour_is_rejected() -> None:
     assert [getattr(event, "code", "") for event in receiver.advance(1e9).events] == ["E422"]
 
 
+@pytest.mark.quick_cases(7)
 @pytest.mark.parametrize("topology", [Complete(twins=4), Ring(twins=4)])
 @pytest.mark.parametrize("cloud", [None, WITH_CLOUD])
 @pytest.mark.parametrize("claim", [lambda r: 5, lambda r: 5 if r == 2 else r, lambda r: r + 2])
@@ -263,6 +265,7 @@ def test_lagging_honest_twins_catch_up_after_outage_or_partition(
     assert all(len(one.weights) == 2 for one in outcome.of(events.Merged) if one.round == 15)
 
 
+@pytest.mark.slow
 def test_message_encryption_does_not_change_run_result(tmp_path: Path) -> None:
     assert (
         simulate(make_faulty_run(encrypt=True), tmp_path / "a").digest

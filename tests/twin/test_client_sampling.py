@@ -39,6 +39,7 @@ def test_client_sampling_selects_every_twin_equally_often() -> None:
     assert dict(counts) == pytest.approx(dict.fromkeys("abcde", 400), abs=50)
 
 
+@pytest.mark.slow
 def test_only_sampled_twins_train_and_traffic_and_duration_match_prediction(
     tmp_path: Path,
 ) -> None:
@@ -89,6 +90,7 @@ def make_sampled_toy(every: int = 1, count: int = 2, **settings: Any) -> Toy:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -124,6 +126,7 @@ def test_twin_runs_only_its_own_rounds_those_before_them_and_the_last(tmp_path: 
     assert outcome.of(events.TwinDone)[-1].t < 100  # nobody has waited for a deadline
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [CLOUD, "ct-01", "ct-05"])
 def test_sleeping_twins_finish_although_a_process_dies(tmp_path: Path, victim: str) -> None:
     end = simulate(make_sampled_toy(), tmp_path).events[-1].t
@@ -155,6 +158,7 @@ def test_twins_stay_awake_if_sleep_could_change_the_models(
     assert compile_plan(scenario).to_plan_info()["cloud"]["others_sleep"] == sleeps
 
 
+@pytest.mark.slow
 def test_extended_run_with_sleeping_twins_equals_a_longer_run(tmp_path: Path) -> None:
     keys = {"cloud": {"fraction": 0.25}, "checkpoint": {"seconds": 0}}
     whole = run_scenario(write_textbook_scenario(tmp_path / "whole", rounds=7, **keys))

@@ -81,6 +81,7 @@ def Uneven(name: str, seed: int, rate: float) -> Pull:  # noqa: N802 (a task)
 # ---------------------------------------------------------------------- the policy alone
 
 
+@pytest.mark.quick_cases(3)
 @every
 @calm
 @given(first=uploads(), then=uploads(), data=st.data())

@@ -82,6 +82,7 @@ def run_exchange(exchange: type[RelayExchange], folder: Path, **keys: Any) -> Ou
     return simulate(run, folder)
 
 
+@pytest.mark.quick_cases(5)
 @pytest.mark.parametrize("exchange", [MeanExchange, NegatedExchange])
 @pytest.mark.parametrize("absence", ABSENCES)
 def test_returning_twin_undoes_no_training_and_contributes_again(

@@ -65,6 +65,7 @@ def measure_error(run: Toy, folder: Path, names: tuple[str, ...] = ()) -> float:
     return float(np.mean([np.abs(vectors[name] - best).mean() for name in names]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", keep_fast(EXCHANGES, "tree"))
 def test_drift_correction_removes_most_client_drift_error(exchange: str, tmp_path: Path) -> None:
     options = {"rounds": 16, "task": Bowl, **EXCHANGES[exchange]}

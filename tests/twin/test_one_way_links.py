@@ -66,6 +66,7 @@ class Declared(Undeclared):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", keep_fast(ACCEPTED, "hybrid"))
 def test_method_sends_only_along_edges_also_after_an_outage(case: str, tmp_path: Path) -> None:
     keys = ACCEPTED[case]
@@ -107,6 +108,7 @@ def test_one_way_edge_of_changing_graph_exists_only_in_its_round() -> None:
     assert [topology.has_link("ct-02", "ct-01", round) for round in range(2)] == [False, True]
 
 
+@pytest.mark.slow
 def test_directed_random_partners_equal_epidemic_learning(tmp_path: Path) -> None:
     scenario = write_textbook_scenario(
         tmp_path,

@@ -39,6 +39,7 @@ def test_twin_state_machine_makes_exactly_the_documented_transitions(
     assert {(old, new) for old, _, new in observed} == {(old, new) for old, _, new in listed}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "phase", keep_fast(RoundPhase, RoundPhase.IDLE), ids=lambda phase: phase.name
 )

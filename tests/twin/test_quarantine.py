@@ -77,6 +77,7 @@ def live(tmp_path: Path) -> Iterator[RunRound]:
         yield run_round
 
 
+@pytest.mark.quick_cases(5)
 @pytest.mark.parametrize("driver", ["simulated", "restored", "live"])
 @pytest.mark.parametrize(
     ("rounds", "withholds", "retracts"),
@@ -112,6 +113,7 @@ class SitesWithScanner(Sites):
         return twin
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_faulty_studies", [True, False])
 def test_peers_drop_record_of_quarantined_twin_only_if_it_holds_faulty_studies(
     tmp_path: Path, has_faulty_studies: bool

@@ -37,6 +37,7 @@ def test_rounds_after_an_outage_take_as_long_as_before(aggregator: Any, tmp_path
     assert read_clocks(outcome) == pytest.approx(dict.fromkeys(run.names, 16), abs=0.25)
 
 
+@pytest.mark.quick_cases(3)
 @each_mean
 @pytest.mark.parametrize("graph", [Complete(twins=6), Ring(twins=6)], ids=["complete", "ring"])
 @pytest.mark.parametrize("absent", [2, 3])
@@ -61,6 +62,7 @@ def build_triangle_with_leaves() -> Topology:
     return Topology("edges", names, StaticGraph(graph), names)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deadline", [2.0, 60.0])
 @pytest.mark.parametrize("timeout", [0.0, 30.0])
 @pytest.mark.parametrize(
@@ -131,6 +133,7 @@ def test_twins_that_finish_while_their_only_neighbour_is_away_are_reported(tmp_p
     assert build_run_state(run, simulate(run, tmp_path)).find_twins_behind() == {"ct-04", "ct-05"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deadline", [2.0, 60.0])
 def test_network_does_not_follow_twins_that_got_ahead_alone(
     deadline: float, tmp_path: Path
@@ -152,6 +155,7 @@ def test_network_does_not_follow_twins_that_got_ahead_alone(
     assert {one.twin for one in done if one.round == 79 and one.heard} == {*run.names}
 
 
+@pytest.mark.slow
 def test_fast_twin_with_random_partners_does_not_race_while_it_is_cut_off(tmp_path: Path) -> None:
     run = toy(
         Complete(twins=12).build(1),

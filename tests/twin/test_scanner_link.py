@@ -60,6 +60,7 @@ def rounds_of(events: Iterable[Any]) -> set[int]:
 # ---------------------------------------------------------------------- a device that fails
 
 
+@pytest.mark.slow
 def test_failing_scanner_emits_state_changes_from_quarantine_to_recovery(outcome: Outcome) -> None:
     told = [
         (event.lifecycle, event.quality, event.status)
@@ -165,6 +166,7 @@ def test_quarantined_studies_stay_excluded_from_training_after_recovery() -> Non
     assert not [event for event in never.advance(30.0) if isinstance(event, facts.StudiesWithdrawn)]
 
 
+@pytest.mark.slow
 def test_update_of_quarantined_twin_is_neither_merged_nor_waited_for(
     outcome: Outcome, tmp_path: Path
 ) -> None:
@@ -191,6 +193,7 @@ def test_update_of_quarantined_twin_is_neither_merged_nor_waited_for(
     }
 
 
+@pytest.mark.slow
 def test_quarantined_twin_keeps_training_its_local_model(tmp_path: Path) -> None:
     outcome = simulate(
         make_scanner_run(14, device_link=ward(arrivals=None, troubles=BROKEN)), tmp_path
@@ -202,6 +205,7 @@ def test_quarantined_twin_keeps_training_its_local_model(tmp_path: Path) -> None
     )
 
 
+@pytest.mark.slow
 @PACES
 def test_quarantined_twin_uploads_no_model_to_cloud(pace: Any, tmp_path: Path) -> None:
     run = make_scanner_run(cloud=CloudSettings(every=1, wait=1.0, deadline=0.5), pace=pace)
@@ -599,6 +603,7 @@ class Wiretap(LocalExecutor):
         return super()._deliver(turn)
 
 
+@pytest.mark.slow
 def test_messages_expose_only_four_scanner_status_fields(tmp_path: Path) -> None:
     run, swarm = (
         make_scanner_run(12, device_link=ward(troubles=BROKEN, scanners=SCANNERS)),

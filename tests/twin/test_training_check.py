@@ -50,6 +50,7 @@ def list_problems(result: p2pftl.Run) -> list[tuple[str, str]]:
     return [(one.code, one.text) for one in result.findings if one.level.name == "PROBLEM"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [

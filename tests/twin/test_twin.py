@@ -106,6 +106,7 @@ def dwindle(run: Toy) -> tuple[Matrix, float, Outcome]:
 # matrix
 
 
+@pytest.mark.quick_cases(7)
 @every_graph
 @pytest.mark.parametrize(
     "mixing",
@@ -183,6 +184,7 @@ def test_fp16_codec_shifts_model_mean_by_at_most_rounding_error(tmp_path: Path) 
     assert drift < 6 * 2**-11 * np.abs(start(run)).max()
 
 
+@pytest.mark.slow
 @cross(codec=registered("codec"), pace=paces(4.0))
 def test_run_with_combined_faults_is_valid_and_deterministic_for_every_codec(
     codec: str, pace: Any, tmp_path: Path
@@ -328,6 +330,7 @@ def test_gossip_preserves_mean_while_waiting_for_unresponsive_cloud(run: Toy, wa
     )
 
 
+@pytest.mark.quick_cases(4)
 @cross(
     pace=registered("pace"),
     aggregator=registered("aggregator"),
@@ -354,6 +357,7 @@ def test_merged_weights_stay_within_range_of_initial_models(
     assert (models <= first.max(axis=0) + FLOAT).all()
 
 
+@pytest.mark.slow
 def test_twin_skips_to_current_round_of_peers_after_outage(tmp_path: Path) -> None:
     """It does not wait out its own deadline in each round that the others have closed."""
     run = toy(rounds=30, incidents=[Outage("ct-03", 2.6, 9.0)], pace=Synchronous(1.0))
@@ -489,6 +493,7 @@ def test_push_sum_conserves_mass_and_sum_on_directed_and_time_varying_graphs(
     assert np.abs(product - start(run).sum(axis=0)).max() < n * FLOAT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case",
     keep_fast(
@@ -530,6 +535,7 @@ def test_push_sum_stays_bounded_when_one_twin_is_50_times_faster(
 ROOM = {"one_peer_exponential": topologies.Complete(twins=6)}
 
 
+@pytest.mark.quick_cases(11)
 @cross(
     2, pace=registered("pace"), aggregator=registered("aggregator"), partners=registered("partners")
 )

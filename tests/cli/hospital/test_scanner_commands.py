@@ -40,6 +40,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_twin_show_lists_twins_and_prints_details_of_named_twin(demo: Path) -> None:
     code, out, err = run_twin_command("show", demo)
     assert (code, err) == (0, "")

@@ -18,6 +18,7 @@ def identity(key: list[str | int | float]) -> list[tuple[type, str]]:
     return [(type(part), repr(part)) for part in key]
 
 
+@pytest.mark.slow
 @given(seed=st.integers(-(2**63), 2**63), first=keys, second=keys)
 def test_derived_seeds_are_equal_only_for_same_base_seed_and_key(
     seed: int, first: list[str], second: list[str]

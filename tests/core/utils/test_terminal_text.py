@@ -76,6 +76,7 @@ def test_plain_and_quiet_displays_escape_control_characters(
     assert not CONTROL_CHARACTERS.search(stream.getvalue())
 
 
+@pytest.mark.slow
 @pytest.mark.charts
 def test_run_report_escapes_control_characters(tmp_path: Path, foreign_run: list[Event]) -> None:
     shown = write_report(recorded(tmp_path, foreign_run))
@@ -102,6 +103,7 @@ def test_escaping_control_characters_is_idempotent() -> None:
     )
 
 
+@pytest.mark.slow
 def test_package_prints_dynamic_text_only_through_escaping_helpers() -> None:
     """Only fixed texts may be given to `print`, and only one module may make consoles."""
     for path in PACKAGE.rglob("*.py"):

@@ -59,6 +59,7 @@ def test_synthetic_boxes_tightly_bound_lesions() -> None:
         assert (lesion & ~boxed).sum() < MIN_FINDING_MM2 / patient.pixel_mm**2 * 7
 
 
+@pytest.mark.slow
 def test_synthetic_radiograph_is_denser_inside_lesion_boxes() -> None:
     source = replace(SMALL, view="radiograph", task="consolidation")
     case = source.build_render_spec(ILL, AcquisitionSettings(), seed=2)

@@ -54,6 +54,7 @@ def test_coco_source_rejects_or_skips_image_with_degenerate_box(tmp_path: Path, 
     assert any(note.startswith("E333 1 of 3") for note in catalogue.notes)
 
 
+@pytest.mark.slow
 def test_scenario_generated_from_coco_data_is_detection_with_one_twin_per_site(
     tmp_path: Path,
 ) -> None:

@@ -442,6 +442,7 @@ BAD: dict[str, tuple[str, Callable[[dict[int, Element]], bytes]]] = {
 }
 
 
+@pytest.mark.quick_cases(8)
 @pytest.mark.parametrize(("code", "spoil"), BAD.values(), ids=BAD)
 def test_malformed_dicom_file_is_rejected_without_leaking_content(
     tmp_path: Path,

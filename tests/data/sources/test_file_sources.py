@@ -211,6 +211,7 @@ def test_file_source_keeps_clean_data_without_notes(make_source: MakeSource, nam
     assert has_note(catalogue, "E306") == (name in ARCHIVES)  # they name no patients
 
 
+@pytest.mark.quick_cases(12)
 @pytest.mark.parametrize(("name", "case"), CASES)
 def test_file_source_reports_and_cleans_dirty_data(
     make_source: MakeSource, name: str, case: str
@@ -232,6 +233,7 @@ def test_file_source_reports_and_cleans_dirty_data(
     assert name in ARCHIVES or all(sample.split != "test" for sample in catalogue.samples)
 
 
+@pytest.mark.quick_cases(12)
 @pytest.mark.parametrize("name", [name for name in SOURCES if name != "medmnist"])  # not at sites
 @pytest.mark.parametrize("case", ["copy with other label", "near copy", "patient spelt twice"])
 def test_independent_patients_are_neither_merged_nor_left_out_because_of_others(

@@ -115,6 +115,7 @@ def test_dicom_source_handles_corrupt_zip_and_blocks_path_traversal(tmp_path: Pa
     assert "E330 1 of 6 files" in list_folder(root, broken="skip").notes[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("syntax", [None, slow(uid.RLELossless)])
 def test_multi_frame_enhanced_ct_reads_same_as_single_frame_files(
     tmp_path: Path, syntax: uid.UID | None
@@ -399,6 +400,7 @@ def exams(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return root
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("keys", "chosen"),
     [

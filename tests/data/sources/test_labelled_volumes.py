@@ -181,6 +181,7 @@ def scenario(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 STEADY_TRAINING = {"optimizer": "adam", "lr": 0.001, "epochs": 5, "shift": 1, "flip": True}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "metric"),
     [

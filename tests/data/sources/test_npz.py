@@ -194,6 +194,7 @@ def test_npz_source_rejects_header_declaring_huge_array(
     catch_archive_error(lambda: Npz(str(tmp_path / "a.npz")).list_samples({}, 0), "E330")
 
 
+@pytest.mark.slow
 def test_npz_source_rejects_decompression_bomb(tmp_path: Path) -> None:
     path = archive(
         tmp_path / "a.npz",

@@ -49,6 +49,7 @@ def test_data_profile_histogram_uses_unwindowed_hu_values(source: Dicom) -> None
     np.testing.assert_allclose(measure_histograms(source, samples).mean(0), expected)
 
 
+@pytest.mark.slow
 def test_plan_and_report_show_data_profile_of_each_twin(source: Dicom, tmp_path: Path) -> None:
     data = {"use": "dicom", "path": source.path, "manifest": source.manifest, "size": 32}
     scenario = {"rounds": 1, "seed": 1, "topology": {"use": "line", "twins": 2}, "data": data}

@@ -114,6 +114,7 @@ def test_structure_without_mask_is_unlabelled_unless_declared_complete(tmp_path:
         read(tmp_path, {"spleen": "7"})
 
 
+@pytest.mark.slow
 def test_imported_nnunet_folder_keeps_its_split_and_label_names(tmp_path: Path) -> None:
     def read_imported(**keys: Any) -> Any:
         source = import_source(tmp_path, spacing=SPACING, complete=(), **keys)
@@ -155,6 +156,7 @@ def write_table(folder: Path) -> Path:
     return table
 
 
+@pytest.mark.slow
 def test_volume_manifest_site_column_assigns_patients_to_twins(tmp_path: Path) -> None:
     table = write_table(tmp_path)
     catalogue = Volumes(str(table), structures=NUMBERS).list_samples({}, 0)

@@ -278,6 +278,7 @@ def test_structure_excluded_by_manifest_does_not_overwrite_other_labels(tmp_path
     assert read.note(VoxelOutcome.UNCHECKED) == "lesion 18 of 18"
 
 
+@pytest.mark.quick_cases(8)
 @pytest.mark.parametrize(
     ("contours", "size", "fate", "counts"),
     [
@@ -331,6 +332,7 @@ def test_rtstruct_contours_outside_volume_are_rejected(tmp_path: Path, contour: 
         read_contours(tmp_path, contour)
 
 
+@pytest.mark.slow
 def test_fractional_dicom_seg_is_thresholded_at_one_half(tmp_path: Path) -> None:
     read = read_segments(tmp_path, LABELS * 0.3, Layout(), "FRACTIONAL")
     assert (read.size(), read.note(VoxelOutcome.FAINT)) == (18, "lesion 366 of 384")

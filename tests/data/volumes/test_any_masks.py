@@ -145,6 +145,7 @@ def check_account(drawing: Drawing, root: Path) -> None:
         assert count[VoxelOutcome.VANISHED] or number in decoded.arrays["labels"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("examples", [2, slow(10), sweep(60)])
 @pytest.mark.parametrize("format", keep_fast(FORMATS, "label map"))
 def test_every_voxel_of_random_masks_is_kept_or_reported_as_lost(

@@ -25,6 +25,7 @@ def read_masks(data: Path) -> tuple[Any, list[Any]]:
     return cohort, [own.to_label_map() for own in cohort.originals]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", SUFFIXES)
 @pytest.mark.parametrize("names", [("p{}/ct", "p{}/mask"), slow(("images/{}", "masks/{}"))])
 def test_oblique_volume_is_read_like_its_nifti_file(

@@ -34,6 +34,7 @@ def write_perfect_prediction(data: Path) -> dict[str, str]:
     ]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("suffix", ["png", "tif"])
 @pytest.mark.parametrize(
     "encode",

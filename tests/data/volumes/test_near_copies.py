@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 from p2pftl.data.cohort import Catalogue, number_patients
 from p2pftl.data.near_copies import find_near_copies
@@ -90,6 +91,7 @@ def test_deployed_site_keeps_near_duplicate_volumes_in_the_same_split(tmp_path: 
         assert parts[8:] == parts[:3]
 
 
+@pytest.mark.slow
 def test_adding_duplicate_volumes_under_dp_leaves_split_of_other_patients_unchanged(
     tmp_path: Path,
 ) -> None:

@@ -73,6 +73,7 @@ def test_image_without_two_finite_values_is_blank(values: list[float]) -> None:
         normalise_intensities(np.array([[values]]), "")
 
 
+@pytest.mark.slow
 def test_starter_normalises_volumes_of_any_scale_without_advice_about_windows(
     tmp_path: Path,
 ) -> None:
@@ -89,6 +90,7 @@ def test_starter_normalises_volumes_of_any_scale_without_advice_about_windows(
     assert measure_histograms(source, catalogue.samples)[:, -1].all()
 
 
+@pytest.mark.slow
 def test_fixed_window_on_mixed_scales_always_advises_per_image(tmp_path: Path) -> None:
     source = replace(start_source(write_scans(tmp_path / "data")), window=(40, 400))
     notes = source.list_samples({}, 0).notes

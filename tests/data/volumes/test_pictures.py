@@ -44,6 +44,7 @@ def make_source(path: Path, **keys: Any) -> Volumes:
     return cast(Volumes, import_source(path, options, structures={"a": "1", "b": "2"}, **keys))
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(
     ("image", "mask"),
     [
@@ -146,6 +147,7 @@ def test_label_map_with_a_grey_palette_keeps_its_indices(tmp_path: Path, greys: 
     assert not mask.is_smeared
 
 
+@pytest.mark.slow
 def test_zip_file_and_table_give_the_same_masks(tmp_path: Path) -> None:
     data = write_pictures(tmp_path / "data", "a/{}.png", "b/x{}.png")
     lines = [f"a/{k}.png,b/x{k}.png,p{k // 2}\n" for k in range(COUNT)]
@@ -185,6 +187,7 @@ def test_archive_without_train_trains_on_val(
         np.testing.assert_array_equal(np.concatenate(read(source).volumes), PIXELS)
 
 
+@pytest.mark.slow
 def test_16_bit_pages_keep_their_values_and_need_a_window(tmp_path: Path) -> None:
     deep = PIXELS.astype(np.uint16) * 200
     for folder, array in (("images", deep), ("masks", MASKS)):
@@ -218,6 +221,7 @@ def test_nnunet_pictures_get_the_names_of_their_labels(tmp_path: Path) -> None:
     np.testing.assert_array_equal(np.concatenate(cohort.masks), MASKS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["{role}/case{}_{}.png", slow("p{}/{role}/{}.png"), slow("case{}_slice{}.npz")]
 )
@@ -315,6 +319,7 @@ def test_copy_in_a_folder_named_after_segmentation_is_no_structure(tmp_path: Pat
     assert {mask.tobytes() for mask in cohort.masks} == {mask.tobytes() for mask in MASKS}
 
 
+@pytest.mark.slow
 def test_mask_folders_of_many_patients_name_no_structures(tmp_path: Path) -> None:
     for k in range(24):
         pixels, labels = make_picture(k)

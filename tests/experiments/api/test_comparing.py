@@ -45,6 +45,7 @@ def test_compare_api_resumes_after_interrupt_and_matches_single_run_loss(
     assert losses["gossip"] == pytest.approx(single.summary["mean"]["loss"], abs=1e-5)
 
 
+@pytest.mark.slow
 def test_compare_api_returns_results_table_and_html_report() -> None:
     result = compare(model=Net(), seeds=1)
     assert list(result.table.query("metric == 'accuracy'")["variant"]) == ["gossip", "local"]

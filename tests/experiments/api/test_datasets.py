@@ -169,6 +169,7 @@ def make_monai_draw() -> Any:
     return lambda: transform(torch.zeros(1, 1, 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make_draw",
     [
@@ -367,6 +368,7 @@ def test_folds_are_refused_beside_a_given_test_set() -> None:
         p2pftl.compare(model=Net, data=make_sites(), test=draw(5), folds=2)
 
 
+@pytest.mark.slow
 def test_gossip_lda_computes_the_frozen_features_of_each_item_once() -> None:
     class Counting(Recording):
         def forward(self, inputs: Tensor) -> Tensor:
@@ -399,6 +401,7 @@ def test_closed_form_head_is_refused_for_random_transforms() -> None:
         train(model=Recording(2), data=data, topology=RING, method="gossip_lda")
 
 
+@pytest.mark.slow
 def test_resume_is_refused_if_one_item_has_changed() -> None:
     inputs, labels = draw(0, count=60)
     arguments = {"model": Net, "data": (inputs, labels)}
@@ -478,6 +481,7 @@ def build():
 """
 
 
+@pytest.mark.slow
 def test_scenario_file_builds_the_same_datasets_each_time_and_needs_a_split_by_site(
     tmp_path: Path,
 ) -> None:

@@ -47,6 +47,7 @@ def load_from_python(**keys: Any) -> dict[str, Any]:
         return dump_settings(load_scenario(*provided))
 
 
+@pytest.mark.slow
 def test_every_key_has_the_same_value_from_python_and_from_a_file(tmp_path: Path) -> None:
     file = tmp_path / "scenario.yaml"
 

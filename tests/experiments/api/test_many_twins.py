@@ -53,6 +53,7 @@ def list_tested_twins(run: p2pftl.Run) -> list[set[str]]:
     return [{*one.twin} for _, one in tests.groupby("round")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sites", [20, pytest.param(40, marks=pytest.mark.slow)])
 def test_panel_is_tested_before_the_last_round_and_every_twin_after_it(sites: int) -> None:
     run, scored = run_sites(sites, **RING)
@@ -70,11 +71,13 @@ def test_panel_is_tested_before_the_last_round_and_every_twin_after_it(sites: in
     assert [band.twins for band in run.figures["validation_size"].chart.bands] == [sites] * ROUNDS
 
 
+@pytest.mark.slow
 def test_equal_models_of_the_panel_are_tested_once() -> None:
     _, scored = run_sites(20, method="fedavg")
     assert scored[1] + scored[2] <= 2 * (20 + 2 * 20 + 2 * PANEL_SIZE)
 
 
+@pytest.mark.slow
 def test_twins_that_leave_are_tested_also_outside_the_panel() -> None:
     leaving = [f"s{k:02}" for k in range(PANEL_SIZE + 1)]
     incidents = [{"kind": "leave", "twin": name, "at": 1.5} for name in leaving]
@@ -84,6 +87,7 @@ def test_twins_that_leave_are_tested_also_outside_the_panel() -> None:
     assert all(twin["test"]["size"] for twin in twins.values())
 
 
+@pytest.mark.slow
 def test_panel_holds_no_attacker() -> None:
     attackers = [f"s{k:02}" for k in range(4)]
     attacks = [{"use": "sign_flip", "twins": attackers}]
@@ -91,6 +95,7 @@ def test_panel_holds_no_attacker() -> None:
     assert list_tested_twins(run)[0] == {*run.twins} - {*attackers}
 
 
+@pytest.mark.slow
 def test_sampled_run_validates_and_sends_for_the_sample_and_tests_each_mean_once() -> None:
     sites = 30
     run, scored = run_sites(sites, method="fedavg", cloud={"fraction": 0.1}, rounds=5)
@@ -105,6 +110,7 @@ def test_sampled_run_validates_and_sends_for_the_sample_and_tests_each_mean_once
     assert sent[-1] - sent[-2] > 3 * (sent[2] - sent[1])
 
 
+@pytest.mark.slow
 def test_starting_twins_looks_at_each_test_sample_a_fixed_number_of_times(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

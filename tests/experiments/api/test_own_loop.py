@@ -102,6 +102,7 @@ def forget_records() -> None:
     RECORDS.clear()
 
 
+@pytest.mark.slow
 def test_fedavg_with_own_loop_equals_a_plain_script() -> None:
     def train_in_order(network: nn.Module, loader: Any, round: TrainingRound) -> Tensor:
         return train(network, DataLoader(loader.dataset, 8), round)
@@ -143,6 +144,7 @@ class Jittered(TensorDataset):
         return values + 0.1 * torch.randn(4), offset, target
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "executor", ["local", pytest.param("ray", marks=[pytest.mark.slow, pytest.mark.ray])]
 )
@@ -292,6 +294,7 @@ def train_classifier(network: nn.Module, loader: Any, round: TrainingRound) -> N
         optimizer.step()
 
 
+@pytest.mark.slow
 def test_own_loop_on_built_in_data_gets_the_inputs_on_which_the_network_is_scored() -> None:
     class Probe(nn.Sequential):
         def __init__(self) -> None:
@@ -336,6 +339,7 @@ def keep_twice(network: nn.Module, loader: Any, round: TrainingRound) -> None:
         round.keep(one)
 
 
+@pytest.mark.quick_cases(5)
 @pytest.mark.parametrize(
     ("changes", "error"),
     [
@@ -365,6 +369,7 @@ def test_mistake_in_own_functions_gets_one_error(changes: dict[str, Any], error:
         assert file.is_dir() or b"Jane Doe" not in file.read_bytes()
 
 
+@pytest.mark.slow
 def test_text_of_an_exception_is_only_in_the_traceback_that_the_user_asks_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -443,6 +448,7 @@ def test_example_project_has_at_most_20_lines_for_p2pftl(file: Path) -> None:
     assert 0 < len(lines) < 20  # one more imports p2pftl
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the written bytes")
 def test_local_run_without_checkpoints_writes_nothing_large_but_each_model_file_once() -> None:
     before = psutil.Process().io_counters().write_chars

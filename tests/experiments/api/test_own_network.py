@@ -120,6 +120,7 @@ def run_network(network: nn.Module, out: Path, **keys: Any) -> p2pftl.Run:
     )
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize("has_evaluate", [True, slow(False)], ids=["evaluate", "classifier"])
 @pytest.mark.parametrize(
     "build", [Plain, Tied, Buffers, TwoNetworks, make_float64, make_bfloat16, slow(make_peft)]

@@ -54,6 +54,7 @@ def list_test_scores(run: p2pftl.Run) -> list[float]:
     return [twin["test"]["site"] for twin in run.summary["twins"].values()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fraction", [1, 0.1])
 def test_panel_draws_the_whole_curve_and_all_sites_give_the_final_scores(fraction: float) -> None:
     run = run_sites(cloud={"fraction": fraction})
@@ -73,6 +74,7 @@ def test_panel_draws_the_whole_curve_and_all_sites_give_the_final_scores(fractio
     assert "site" in collect_run_result("fedavg", 1, load_run(run.path)).panel_metrics
 
 
+@pytest.mark.slow
 def test_site_outside_the_panel_that_is_never_sampled_is_tested_once() -> None:
     run = run_sites(cloud={"fraction": 0.1})
     panel = {int(site[1:]) for site in load_run(run.path).facts.panel_sites}
@@ -82,6 +84,7 @@ def test_site_outside_the_panel_that_is_never_sampled_is_tested_once() -> None:
     assert {calls[site] for site in others} == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["small", "common"])
 def test_small_or_common_test_set_is_scored_whole_in_every_round(kind: str) -> None:
     parts = zip(*make_sites(64, 1).values(), strict=True)

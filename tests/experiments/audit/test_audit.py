@@ -31,6 +31,7 @@ def run_and_audit(tmp_path: Path, shadows: int, **changes: Any) -> tuple[Result,
     return result, json.loads((ran.folder / "audit.json").read_text())
 
 
+@pytest.mark.slow
 def test_loss_and_likelihood_ratio_membership_attacks_expose_overfitted_model(
     tmp_path: Path,
 ) -> None:
@@ -60,6 +61,7 @@ def test_membership_attacks_perform_at_chance_on_dp_trained_model(tmp_path: Path
     assert "exposed no patients" in result.stdout
 
 
+@pytest.mark.slow
 def test_privacy_audit_detects_dp_training_without_noise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,6 +46,7 @@ def private_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return run_lda(tmp_path_factory.mktemp("private"), 3, secure_aggregation={"k": 3})
 
 
+@pytest.mark.slow
 def test_membership_attacks_succeed_on_noise_free_lda_statistics(tmp_path: Path) -> None:
     code, text, found = audit_lda(run_lda(tmp_path))
     assert code == 0

@@ -50,6 +50,7 @@ def test_fairness_check_ignores_differences_in_federation_method(
     assert describe_differences(at(tmp_path, *changes), at(tmp_path)) == []
 
 
+@pytest.mark.quick_cases(7)
 @pytest.mark.parametrize(
     ("changes", "said"),
     [

@@ -145,6 +145,7 @@ def only_save(monkeypatch: pytest.MonkeyPatch) -> None:
 ROUTES = ["command line", "file in Python", "mapping in Python"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.usefixtures("only_save")
 @pytest.mark.parametrize("route", ROUTES)
 def test_planned_scenario_has_the_value_of_the_last_layer(route: str) -> None:
@@ -168,6 +169,7 @@ def make_train(rate: float) -> Any:
     return train
 
 
+@pytest.mark.slow
 def test_variant_in_python_replaces_keywords_and_its_result_differs(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -210,6 +212,7 @@ def read_planned(call: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         yield yaml.safe_load(file.read_text(encoding="utf-8"))
 
 
+@pytest.mark.slow
 def test_graph_of_a_variant_gets_the_names_of_the_datasets() -> None:
     sites = make_sites() | {"west": make_sites()["north"]}
     path = nx.path_graph(["west", "north", "south"])
@@ -219,6 +222,7 @@ def test_graph_of_a_variant_gets_the_names_of_the_datasets() -> None:
     assert all(set(one["topology"]["names"]) == set(sites) for one in saved)
 
 
+@pytest.mark.slow
 def test_each_variant_gets_the_default_rate_of_its_optimizer() -> None:
     variants = {"adam": {"training": {"optimizer": "adam"}}, "scaffold": {"method": "scaffold"}}
     saved = read_planned({"data": make_sites(), "variants": variants})

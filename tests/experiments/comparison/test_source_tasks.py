@@ -43,6 +43,7 @@ def file(tmp_path: Path) -> Path:
     return pair(tmp_path, variants=VARIANTS)
 
 
+@pytest.mark.slow
 def test_variants_with_same_pretraining_task_share_one_pretraining_run(
     file: Path, tmp_path: Path
 ) -> None:

@@ -88,6 +88,7 @@ def test_balanced_loss_stays_if_one_class_is_rare_at_all_sites(tmp_path: Path) -
     assert choose_head_loss(scenario, 0).training.loss == "balanced"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overrides", [[], pytest.param(["tune=null"], marks=pytest.mark.slow)])
 def test_comparison_runs_and_reports_the_best_rate_unless_tuning_is_switched_off(
     tmp_path: Path, overrides: list[str]

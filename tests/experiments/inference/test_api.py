@@ -38,6 +38,7 @@ class Net(nn.Module):
         return self.head(self.body(images))
 
 
+@pytest.mark.slow
 def test_python_api_run_matches_cli_run_and_its_curves_match_summary(
     pictures: Path, tmp_path: Path
 ) -> None:

@@ -47,6 +47,7 @@ def predict_bright_boxes(run: p2pftl.Run, folder: Path, **images: object) -> lis
     return sorted(predict_files(model, [folder], folder, "image").rows, key=lambda row: row["file"])
 
 
+@pytest.mark.slow
 def test_predicted_boxes_use_pixel_coordinates_after_exif_rotation(
     detector: p2pftl.Run, tmp_path: Path
 ) -> None:

@@ -57,6 +57,7 @@ def run(pictures: Path, tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
     return train(tmp_path_factory.mktemp("run"), data, topology=ALONE, evaluate=rule)
 
 
+@pytest.mark.slow
 def test_evaluate_reproduces_classifier_metrics_for_every_data_input_form(
     run: p2pftl.Run, pictures: Path, tmp_path: Path
 ) -> None:

@@ -43,6 +43,7 @@ def model(detector: p2pftl.Run) -> TrainedModel:
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_side", [False, True])
 def test_3d_detections_match_position_and_diameter_of_synthetic_spheres(
     model: TrainedModel, tmp_path: Path, on_side: bool

@@ -47,6 +47,7 @@ def forge_model(file: Path, out: Path, factor: float = 1.0, **changes: Any) -> P
     return out
 
 
+@pytest.mark.slow
 def test_last_and_best_models_record_run_digest_and_pass_output_check(run: p2pftl.Run) -> None:
     models = [run.twin(name, best=best) for name in run.twins for best in (False, True)]
     assert {model.card["run_digest"] for model in models} == {run.summary["digest"]}
@@ -89,6 +90,7 @@ def test_load_model_detects_changed_input_normalization(
         run.twin("ct-01")
 
 
+@pytest.mark.slow
 def test_export_is_verified_against_outputs_recorded_during_training(
     run: p2pftl.Run, tmp_path: Path
 ) -> None:

@@ -30,6 +30,7 @@ def write_patients(folder: Path, classes: int) -> Path:
     return folder / "table.csv"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("classes", "evaluate"),
     [(2, {"threshold": 0.8, "positive_class": "a"}), slow(3, {})],

@@ -144,6 +144,7 @@ def test_sweep_notes_impossible_changes_but_asking_for_them_is_refused(train, ro
         p2pftl.load_model(train("regression")).what_if(root / "dicom")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kernel", "is_stress_test"),
     [

@@ -161,6 +161,7 @@ def run_attack(out: Path, **settings: Any) -> p2pftl.Run:
     return p2pftl.run(SCENARIO, out=out, quiet=True, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange",
     [

@@ -20,6 +20,7 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", keep_fast(METHODS, "fedavg"))
 def test_timed_run_equals_run_of_its_complete_rounds(method: str, tmp_path: Path) -> None:
     keys = {"evaluate": {"every": 100}, **METHODS[method]}

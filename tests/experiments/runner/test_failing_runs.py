@@ -260,6 +260,7 @@ def test_force_overwrites_previous_run_but_not_user_files(good: Path, tmp_path: 
     assert not (out / "local_baseline").exists()
 
 
+@pytest.mark.slow
 def test_output_folder_is_reusable_after_scenario_error(good: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
     out.mkdir()

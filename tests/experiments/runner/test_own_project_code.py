@@ -96,6 +96,7 @@ def list_files_with_patient(folder: Path) -> list[Path]:
     return [file for file in files if PATIENT.encode() in file.read_bytes()]
 
 
+@pytest.mark.slow
 def test_exception_text_reaches_no_file_and_the_printed_command_resumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,6 +127,7 @@ def test_text_of_an_exception_while_a_network_is_built_stays_out_of_the_log(tmp_
     assert list_files_with_patient(out) == []
 
 
+@pytest.mark.slow
 def test_changed_helper_module_blocks_a_resume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,6 +236,7 @@ def test_fingerprint_covers_a_module_that_the_function_imports_itself(tmp_path: 
     assert len(fingerprints) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [

@@ -41,6 +41,7 @@ def run_private(folder: Path, data_seed: int, count: int, **changes: Any) -> Pat
     return folder / "run"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("secure_aggregation", [{}, slow(None)])
 def test_published_dp_model_depends_on_patients_only_through_noisy_aggregate(
     secure_aggregation: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -69,6 +70,7 @@ def test_published_dp_model_depends_on_patients_only_through_noisy_aggregate(
     assert differing >= {"digest", "threshold", "familiar", "answers", "run_digest"}
 
 
+@pytest.mark.slow
 def test_noise_of_real_data_is_secret_and_seeded_noise_gives_no_public_model(
     tmp_path: Path,
 ) -> None:

@@ -48,6 +48,7 @@ def test_local_baseline_reuses_images_and_network_without_changing_its_events(
     assert set(fresh_work - work) == {"read", "build_flat_network"}
 
 
+@pytest.mark.slow
 def test_scores_are_printed_once_before_the_report_is_drawn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

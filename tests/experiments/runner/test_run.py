@@ -198,6 +198,7 @@ def test_repeated_run_gives_identical_digest_and_model_bytes(
     assert again.summary["consensus_distance"] == first.summary["consensus_distance"]
 
 
+@pytest.mark.slow
 def test_different_seed_changes_digest_and_model_weights(tmp_path: Path) -> None:
     file = write_scenario(tmp_path, TINY, rounds=1, data=sources(tmp_path)["npz"])
     one, other = (run_locally(file, "--seed", seed, out=tmp_path / seed) for seed in ("3", "4"))
@@ -290,6 +291,7 @@ def test_ray_dashboard_url_is_printed_with_login_hint(on_ray: CliResult) -> None
     )
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_multiple_twins_per_ray_actor_give_bit_identical_results(
     first: CliResult, faulty_scenario: Path, place: Path, temporary: Path
@@ -428,6 +430,7 @@ def sources(folder: Path) -> dict[str, dict[str, Any]]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dicom", slow("images"), slow("npz")])
 def test_file_data_sources_run_end_to_end_without_image_previews_by_default(
     kind: str, tmp_path: Path
@@ -442,6 +445,7 @@ def test_file_data_sources_run_end_to_end_without_image_previews_by_default(
     assert "data:image" not in ran.page
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("previews", "shown"), [(True, True), (False, False)])
 def test_real_data_previews_are_written_only_when_enabled(
     previews: bool, shown: bool, tmp_path: Path
@@ -455,6 +459,7 @@ def test_real_data_previews_are_written_only_when_enabled(
     assert ("data:image/png" in ran.page) is shown
 
 
+@pytest.mark.slow
 def test_synthetic_data_previews_can_be_disabled(tmp_path: Path, synthetic_cache: Path) -> None:
     scenario = write_scenario(
         tmp_path, TINY, data={**TINY["data"], "cache": str(synthetic_cache)}, rounds=1

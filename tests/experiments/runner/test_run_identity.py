@@ -115,6 +115,7 @@ def plan_runs(folder: Path, out: Path | None = None) -> list:
     )
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", CHANGES)
 def test_resume_and_comparison_name_the_same_difference(
     project: Path, name: str, caplog: pytest.LogCaptureFixture
@@ -148,6 +149,7 @@ def resume(project: Path, run: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_release_place_and_unrelated_files_are_no_part_of_the_identity(project: Path) -> None:
     moved = project.rename(project.with_name("moved"))
     (moved / "unrelated.py").write_text("CHANGED = True")
@@ -166,12 +168,14 @@ def test_key_that_the_release_of_a_run_lacked_differs_unless_it_has_its_default(
     ]
 
 
+@pytest.mark.slow
 def test_changed_copy_of_the_project_does_not_reuse_the_runs_of_the_original(project: Path) -> None:
     copy = shutil.copytree(project, project.with_name("copy"))
     (copy / "identity_sizes.py").write_text("SIDE = 4 * 4\n")
     assert plan_runs(copy, project / "out")[0].summary is None
 
 
+@pytest.mark.slow
 def test_finished_run_without_checkpoint_is_kept_before_it_begins_again(project: Path) -> None:
     run = project / "out/gossip/seed-1"
     before = read_tree(run)
@@ -181,6 +185,7 @@ def test_finished_run_without_checkpoint_is_kept_before_it_begins_again(project:
     assert p2pftl.open(run).summary["rounds"] == 3
 
 
+@pytest.mark.slow
 def test_finished_run_whose_summary_is_damaged_is_kept_aside(project: Path) -> None:
     (project / "out/gossip/seed-1/summary.json").write_text("{")
     SupersededRuns(project / "out", in_process=True).keep_aside(plan_runs(project))

@@ -15,6 +15,7 @@ EARLY = {"kind": "outage", "twin": "ct-02", "at": 0.1, "until": 0.2}
 LATE = {"kind": "outage", "twin": "ct-03", "at": 1e5, "until": 2e5}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [

@@ -67,6 +67,7 @@ def test_run_scenario_prints_nothing_and_passes_all_events_to_a_given_sink(
     assert [type(event) for event in collector.heard] == [*recorded, str]
 
 
+@pytest.mark.slow
 def test_failing_event_sink_is_closed_and_reported_without_stopping_run(tmp_path: Path) -> None:
     for file in (EXAMPLE, ROOT / "examples" / "own_source.py"):
         (tmp_path / file.name).write_text(file.read_text())

@@ -39,6 +39,7 @@ def test_private_simulation_refuses_blocks_of_files(tmp_path: Path) -> None:
     assert "E165" in result.output
 
 
+@pytest.mark.slow
 def test_plan_names_image_as_privacy_unit_without_patient_ids(tmp_path: Path) -> None:
     plan = CliRunner().invoke(app, ["plan", str(write_scenario(tmp_path))]).output
     assert "E306" in plan

@@ -40,6 +40,7 @@ def test_federation_fingerprint_depends_on_founding_members(sites_folder: Path) 
     assert terms.model_copy(update={"cards": terms.cards[1:]}).fingerprint != terms.fingerprint
 
 
+@pytest.mark.slow
 def test_late_joiner_trusts_founding_members_and_must_confirm_later_ones(
     sites_folder: Path,
 ) -> None:

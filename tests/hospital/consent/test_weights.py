@@ -156,6 +156,7 @@ def test_federation_with_unreferenced_bundled_file_is_rejected(sites_folder: Pat
     assert read_error(agree(sites_folder)).startswith(codes.INVALID_FEDERATION)
 
 
+@pytest.mark.slow
 def test_changed_arguments_of_approved_model_class_need_new_approval(sites_folder: Path) -> None:
     name = "torchvision.models:squeezenet1_1"
     make(

@@ -87,6 +87,7 @@ def test_experiment_extension_applies_only_after_site_operator_approves(joined: 
         assert read_end_at_south(joined) == get_today() + timedelta(days)
 
 
+@pytest.mark.slow
 def test_extending_superseded_experiment_resumes_it_without_removed_site(joined: Path) -> None:
     approve_everywhere(joined, propose(joined))
     p2pftl(joined, "federate", "--update=lung.federation", "--remove=west", "--site=north/site")
@@ -99,6 +100,7 @@ def test_extending_superseded_experiment_resumes_it_without_removed_site(joined:
         assert set(present.load_members().cards) == {"north", "south"}
 
 
+@pytest.mark.slow
 def test_declined_experiment_proposal_cannot_be_approved_but_the_next_one_can(joined: Path) -> None:
     fingerprint = propose(joined)
     deliver_proposal(joined)

@@ -73,6 +73,7 @@ def exchange(sites_folder: Path) -> None:
     asyncio.run(dial())
 
 
+@pytest.mark.slow
 def test_experiment_proposal_shows_diff_and_needs_matching_fingerprint(joined: Path) -> None:
     assert read_error(answer(joined)).startswith(codes.NO_PROPOSAL)
     seen = propose(joined, rounds=5, training={"steps": 3, "batch": 4})

@@ -142,6 +142,7 @@ def test_second_protocol_failing_during_quarantine_raises_one_alarm(tmp_path: Pa
     assert read_kinds(file)[2:] == ["ok", "ok"]
 
 
+@pytest.mark.slow
 def test_late_failing_phantom_scan_raises_alarm_until_later_scan_passes(
     tmp_path: Path,
 ) -> None:

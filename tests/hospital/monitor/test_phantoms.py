@@ -230,6 +230,7 @@ def quarantined(out: Path, folder: Path) -> None:
         took(out, phantom(folder, day, 9.0 if day == 4 else 0.0), at(day + 0.3))
 
 
+@pytest.mark.slow
 def test_quarantine_ends_after_maintenance_and_three_passing_phantom_scans(tmp_path: Path) -> None:
     quarantined(tmp_path / "out", tmp_path / "in")
     state = record_service(

@@ -79,6 +79,7 @@ def read_section(page: Path, title: str) -> str:
     )
 
 
+@pytest.mark.slow
 def test_scanner_page_charts_each_protocol_with_own_limits_and_dates(pages: Path) -> None:
     page = pages / "scanner-ge-1.html"
     log = load_twin_log(pages.parent, "ge-1")

@@ -215,6 +215,7 @@ def test_dicom_receiver_serves_a_bounded_number_of_slow_requests(
         assert len(decoding) == MAX_SERVED_CONNECTIONS
 
 
+@pytest.mark.slow
 def test_dicom_receiver_accepts_request_with_128_contexts_and_all_transfer_syntaxes() -> None:
     entity = pynetdicom.AE("PACS")
     entity.acse_timeout = entity.network_timeout = PATIENCE

@@ -139,6 +139,7 @@ def test_model_is_reevaluated_for_deployment_with_more_validation_patients(
     assert logged_store.offer(perfect)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_offered_again", [True, slow(False)])
 def test_pinned_model_stops_serving_when_validation_shows_chance_level(
     logged_store: LoggedStore, perfect: Trained, tmp_path: Path, is_offered_again: bool

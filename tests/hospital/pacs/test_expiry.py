@@ -106,6 +106,7 @@ def hospital(joined: Path, tmp_path: Path) -> Iterator[Hospital]:
         yield Hospital(site, bench)
 
 
+@pytest.mark.slow
 def test_unlabelled_study_expires_and_labelled_cohort_stays(hospital: Hospital) -> None:
     hospital.receive(0, is_labelled=True)
     hospital.receive(1)
@@ -225,6 +226,7 @@ def test_interrupted_expiry_leaves_no_partial_series_and_is_completed(
     assert hospital.count_after(11) == 0
 
 
+@pytest.mark.slow
 def test_masks_expire_unless_their_series_is_used(tmp_path: Path) -> None:
     with open_bench(tmp_path / "site", Volumes("", structures={"liver": "liver"})) as bench:
         studies = [make_series(study=k) for k in range(3)]
@@ -373,6 +375,7 @@ def test_confirming_a_restore_names_the_stopped_model_and_the_way_out(hospital: 
     assert "site pin" in line
 
 
+@pytest.mark.slow
 def test_series_that_the_first_seal_missed_is_reported_as_unsealed(hospital: Hospital) -> None:
     def list_commands() -> list[str]:
         hospital.count_after(0)

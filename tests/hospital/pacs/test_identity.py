@@ -147,6 +147,7 @@ def test_prediction_uses_corrected_patient_identity_after_study_is_resent(
     assert {dcmread(file).PatientID for file in list_files(store.studies)} == {patient}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("right", keep_fast(CORRECTIONS, {"PatientID": "RIGHT"}))
 @pytest.mark.parametrize("is_filed", [True, slow(False)])
 def test_predictions_are_withheld_while_patient_identity_correction_is_partial(

@@ -83,6 +83,7 @@ def test_label_is_ignored_when_accession_number_matches_multiple_patients(tmp_pa
     assert not any(b"47110815" in file.read_bytes() for file in list_files(site))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("column", "unit", "bags"),
     [("SeriesInstanceUID", "series", 3), slow("StudyInstanceUID", "study", 2),

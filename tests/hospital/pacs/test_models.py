@@ -78,6 +78,7 @@ def test_new_model_is_deployed_only_if_no_worse_than_current_model(
     )
 
 
+@pytest.mark.slow
 def test_deployment_score_matches_accuracy_of_thresholded_predictions(
     logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:

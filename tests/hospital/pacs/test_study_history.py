@@ -52,6 +52,7 @@ def list_answers(bench: Bench) -> list[tuple[str, str]]:
     return [*map(tuple, bench.store.query("SELECT uid, state FROM answers ORDER BY rowid"))]
 
 
+@pytest.mark.slow
 def test_site_study_command_reports_each_processing_stage(bench: Bench) -> None:
     store, uid = bench.store, SLICES[0].StudyInstanceUID
     assert "6 objects not filed" in ask(bench, uid)

@@ -113,6 +113,7 @@ def test_dp_sgd_stops_for_image_that_is_withdrawn_under_another_id(tmp_path: Pat
         ledger.has_excluded_samples()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "spent"),
     [slow("withdrawal", "23 patients spent up to 3"), ("release", "24 patients spent up to 4")],

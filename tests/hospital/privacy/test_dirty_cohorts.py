@@ -278,6 +278,7 @@ def test_layouts_cover_every_reader_of_files() -> None:
     assert readers == set(LAYOUTS.values())
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", keep_fast(LAYOUTS, "picture table", "dicom headers", "coco"))
 def test_one_person_changes_each_release_by_at_most_one_or_cohort_is_refused(
     tmp_path: Path, layout: str
@@ -295,6 +296,7 @@ def test_sensitivity_holds_for_many_dirty_cohorts_live_and_simulated(
     check_sensitivity(Bench(tmp_path, layout), examples, ["simulated", *MODES])
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(
     ("layout", "mode", "fault"),
     [
@@ -343,6 +345,7 @@ def test_files_overwritten_after_the_seal_count_as_removed(tmp_path: Path, layou
     assert Bench(tmp_path, layout).measure_overwrite(changes) < 1e-9
 
 
+@pytest.mark.slow
 def test_overwritten_accession_numbers_remove_none_of_their_six_owners(tmp_path: Path) -> None:
     assert Bench(tmp_path, "dicom accessions").measure_overwrite(["foreign study"] * 6) < 1e-9
 
@@ -630,6 +633,7 @@ def import_and_seal(folder: Path, way: str, later: Sequence[str] | None) -> Rele
     return compute_releases(bench.reload())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("examples", [2, sweep(20)])
 @pytest.mark.parametrize("way", [way for way in IMPORTS if way != "guess"])
 def test_one_person_changes_a_release_by_at_most_one_through_import_and_seal(

@@ -32,6 +32,7 @@ def describe_budgets(sites_folder: Path) -> list[str]:
     return [describe_budget(open_site(sites_folder / name / "site")) for name in SITES]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_secure", [True, slow(False)])
 def test_dp_federation_sends_no_exact_counts_scores_hashes_or_timings(
     is_secure: bool, tmp_path: Path
@@ -98,6 +99,7 @@ def test_secure_aggregation_without_noise_is_recorded_as_non_private(
     assert any(twin.train and twin.scores and twin.model and twin.busy_seconds for twin in twins)
 
 
+@pytest.mark.slow
 def test_sites_publish_same_model_and_charge_test_patients_only_with_consent(
     tmp_path: Path,
 ) -> None:

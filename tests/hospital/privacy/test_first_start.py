@@ -37,6 +37,7 @@ def invited(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
     return folder, read_fingerprint(made)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("setting", "typed", "seals_at_start"),
     [

@@ -79,6 +79,7 @@ def test_overwriting_one_patients_headers_removes_no_other_patient(tmp_path: Pat
     assert len(list_cohorts(experiment, "run")[1]["ct-01"]) == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "layout", ["picture table", slow("dicom accessions"), slow("labelled volumes")]
 )

@@ -30,6 +30,7 @@ def list_events(folder: Path, kind: type[events.Event]) -> list[Any]:
     return [event for _, event in read_events(folder / "events.msgpack") if type(event) is kind]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("privacy", [None, {"noise": 1}, slow({"epsilon": 1, "unit": "image"})])
 def test_site_rejects_non_private_federation_unless_operator_allows(
@@ -82,6 +83,7 @@ def test_blocks_of_files_are_refused_under_privacy_before_consent(tmp_path: Path
         assert "per patient" not in result.output
 
 
+@pytest.mark.slow
 def test_site_files_per_patient_setting_overrides_organiser_setting(tmp_path: Path) -> None:
     init(tmp_path, "--allow-non-private", "--files-per-patient=3")
     result = join(tmp_path, **BLOCKS)
@@ -144,6 +146,7 @@ def test_systemd_unit_grants_write_access_to_privacy_ledger_backup(tmp_path: Pat
     assert f"\nEnvironment=XDG_STATE_HOME={home}\nReadWritePaths={folder}\n" in unit
 
 
+@pytest.mark.slow
 def test_deleting_run_or_moving_data_does_not_restore_privacy_budget(tmp_path: Path) -> None:
     init(tmp_path, named=True)
     folder = run(tmp_path, **PRIVATE)

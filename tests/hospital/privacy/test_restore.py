@@ -103,6 +103,7 @@ def test_lost_copy_holds_releases_but_command_of_another_user_does_not(
     assert detect_restore(site)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["backup", slow("copy")])
 def test_restore_deletes_withdrawn_and_recalled_images_again(
     site: Site, tmp_path: Path, kind: str
@@ -229,6 +230,7 @@ def test_backup_refuses_existing_or_inner_folder(site: Site, target: str, code: 
     assert read_error(p2pftl(site.folder.parent, "site", "backup", target)).startswith(code)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_new_machine", [False, slow(True)])
 def test_restore_brings_back_no_removed_member_or_declined_experiment(
     tmp_path: Path, is_new_machine: bool
@@ -248,6 +250,7 @@ def test_restore_brings_back_no_removed_member_or_declined_experiment(
     assert len(consent.read_consent().cards) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_new_machine", [False, slow(True)])
 def test_restore_draws_no_second_noise_and_charges_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_new_machine: bool

@@ -100,6 +100,7 @@ def test_continuous_learning_waits_until_pacs_download_finishes(tmp_path: Path) 
         assert len(run_cycle(link)) == 92
 
 
+@pytest.mark.slow
 def test_cohort_approval_is_refused_if_empty_or_during_pacs_download(tmp_path: Path) -> None:
     init(tmp_path)
     write_pictures(tmp_path / "public", 0, learnable=True, count=100)

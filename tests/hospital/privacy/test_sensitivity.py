@@ -87,6 +87,7 @@ def make_labelled_series(case: str) -> list[tuple[list[Dataset], str]]:
     return labelled
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", keep_fast(EXTRA_SERIES, "long study"))
 def test_removing_any_patient_changes_dp_statistics_by_at_most_the_sensitivity(
     tmp_path: Path, case: str

@@ -49,6 +49,7 @@ def federate_for_scanner(sites_folder: Path, new_studies: int, **changes: Any) -
     )
 
 
+@pytest.mark.slow
 def test_organiser_cannot_set_release_threshold_above_site_setting(tmp_path: Path) -> None:
     refusal = federate_for_scanner(tmp_path, 1, knowledge={"use": "lda", "min_patients": 37})
     assert read_error(refusal).startswith(codes.PRIVACY_LEAK)
@@ -58,6 +59,7 @@ def test_organiser_cannot_set_release_threshold_above_site_setting(tmp_path: Pat
     assert "limits.batch_patients" in read_error(refusal)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("new_studies", [1, 13])
 def test_dp_training_starts_at_site_patient_threshold_not_organiser_threshold(
     tmp_path: Path, new_studies: int

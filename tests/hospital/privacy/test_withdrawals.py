@@ -66,6 +66,7 @@ def test_withdrawn_patient_stays_out_under_new_id_or_with_new_images(tmp_path: P
     assert release(site, "two", make_cohort(range(4), scan="later"), epsilon=1) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method", [slow("gossip"), slow("statistics"), "dp-sgd", slow("private statistics")]
 )
@@ -107,6 +108,7 @@ def test_patient_who_withdraws_during_training_is_in_no_message(
     assert "23 training" in checked
 
 
+@pytest.mark.slow
 def test_site_that_declines_during_training_sends_no_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -150,6 +150,7 @@ def find_phantoms(folder: Path) -> dict[str, str]:
     return {title.split(", ")[-1]: results[0].status for title, results in checks.items()}
 
 
+@pytest.mark.slow
 def test_phantom_uniformity_module_is_identified_by_housing_or_other_slices(tmp_path: Path) -> None:
     Drawing().catphan(12).write(tmp_path / "alone" / "1.dcm")
     assert find_phantoms(tmp_path / "alone") == {"CatPhan CTP486": "pass"}

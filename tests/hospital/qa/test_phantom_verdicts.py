@@ -98,6 +98,7 @@ def test_acr_phantom_qa_at_80_kv_checks_water_and_reports_no_limits_for_plastics
     assert shifted.status == "warn"
 
 
+@pytest.mark.slow
 def test_catphan_phantom_uniformity_check_ignores_slices_of_neighbouring_module(
     tmp_path: Path,
 ) -> None:

@@ -149,6 +149,7 @@ CASES: dict[str, tuple[dict[str, Any], Callable[..., list[Weights]]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", keep_fast(CASES, "scaffold"))
 def test_federated_algorithms_equal_reference_pytorch_loops_after_three_rounds(
     case: str, tmp_path: Path

@@ -78,6 +78,7 @@ def test_segmentation_rejects_video_classification_network() -> None:
         build_task_network(name("torchvision.models.video:r3d_18"), PATCHES, ANSWER)
 
 
+@pytest.mark.slow
 def test_image_classification_rejects_video_network() -> None:
     with pytest.raises(ScenarioError, match=r"E140.* is 3D"):
         build_model(name("torchvision.models.video:r3d_18"), 2, 0)

@@ -50,6 +50,7 @@ def integrate_epsilon(rate: float, noise: float, steps: int, delta: float) -> fl
     return float(min(epsilons + np.log1p(-1 / RENYI_ORDERS)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [0.01, slow(0.001), slow(0.05), slow(0.25), slow(1)])
 def test_epsilon_matches_dp_accounting_library_and_numerical_integration(rate: float) -> None:
     for setting, theirs in zip(SETTINGS, GOLDEN[rate], strict=True):

@@ -161,6 +161,7 @@ def test_network_that_squeezes_its_batch_keeps_its_embeddings_under_privacy() ->
     np.testing.assert_array_equal(squeezed.embeddings, plain.embeddings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("network", ["RecordingHook", slow("ParameterInList")])
 def test_network_with_references_into_itself_computes_as_plain_network(network: str) -> None:
     embeddings = [embed_patients(name, 0).embeddings for name in (network, "PlainNetwork")]

@@ -103,6 +103,7 @@ PATIENTS = st.integers(0, 59)
 CHANGES = st.tuples(st.sampled_from(["toggle", "relabel", "other image", "copy"]), PATIENTS)
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(
     least=st.integers(2, 7),

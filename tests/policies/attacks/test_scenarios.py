@@ -195,6 +195,7 @@ def test_run_report_lists_attackers_and_averages_only_honest_twins(tmp_path: Pat
     assert load_scenario(ran.folder / "scenario.yaml").attacks[0].attack.boost == 4
 
 
+@pytest.mark.slow
 def test_robust_aggregation_drops_custom_attack_and_skips_with_too_few_updates(
     tmp_path: Path,
 ) -> None:

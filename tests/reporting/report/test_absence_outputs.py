@@ -28,6 +28,7 @@ def run(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
     return run_scenario(write_textbook_scenario(folder, method="gossip", **keys))
 
 
+@pytest.mark.slow
 def test_live_state_is_absent_while_the_others_train(run: CliResult) -> None:
     state = RunState()
     is_absent = []

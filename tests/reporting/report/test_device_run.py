@@ -44,6 +44,7 @@ def device_run(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) 
     return run_locally(scenario, out=place / "run")
 
 
+@pytest.mark.slow
 def test_device_logs_pass_verification_and_match_run_events(device_run: CliResult) -> None:
     assert device_run.code == 0
     for name in ("ct-01", "ct-02", "ct-03"):

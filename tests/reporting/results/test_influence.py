@@ -150,6 +150,7 @@ def draw_run(draw: st.DrawFn) -> dict[str, Any]:
     return keys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("examples", [20, slow(80), sweep(500)])
 def test_reported_sources_agree_with_tracer_in_random_runs(examples: int) -> None:
     @settings(max_examples=examples)
@@ -189,6 +190,7 @@ def test_partition_that_never_heals_is_named_although_all_were_heard(
     assert tracker.find_groups() == [list(NAMES[2:]), list(NAMES[:2])]
 
 
+@pytest.mark.quick_cases(5)
 @pytest.mark.parametrize("unit", ["seconds", "rounds"])
 @pytest.mark.parametrize("method", ["gossip", "tree", "secure tree", slow("custom exchange")])
 @pytest.mark.parametrize(
@@ -265,6 +267,7 @@ def test_clustered_twins_learn_only_from_their_cluster_without_a_note() -> None:
     assert not tracker.list_warnings()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["gossip", slow("gossip_lda")])
 def test_summary_and_closing_note_name_an_isolated_twin(method: str, tmp_path: Path) -> None:
     incidents = [{"kind": "partition", "groups": [["ct-04"]], "at": 0}]

@@ -258,6 +258,7 @@ def test_formatters_round_values_and_append_units(shown, expected):
     assert shown == expected
 
 
+@pytest.mark.slow
 def test_reporting_modules_import_no_heavy_dependencies():
     names = [
         "results.run_state",

@@ -60,6 +60,7 @@ def status(reading):
     return assess_phantom_reading(reading, KNOWN, ControlCharts(), POLICY).status
 
 
+@pytest.mark.slow
 def test_fault_free_water_phantom_measures_zero_hu_and_predicted_noise():
     mean, scatter = summarize_phantoms()
     assert abs(mean.mean) < 0.3
@@ -71,6 +72,7 @@ def test_fault_free_water_phantom_measures_zero_hu_and_predicted_noise():
     assert status(mean) == "pass"
 
 
+@pytest.mark.slow
 def test_hu_offset_shifts_water_and_air_and_fails_qa():
     mean, _ = summarize_phantoms(HardwareCondition(offset=8))
     assert abs(mean.mean - 8) < 0.3
@@ -79,6 +81,7 @@ def test_hu_offset_shifts_water_and_air_and_fails_qa():
     assert status(mean) == "fail"
 
 
+@pytest.mark.slow
 def test_gain_error_shifts_water_hu_but_not_air_hu():
     mean, _ = summarize_phantoms(HardwareCondition(gain=0.005))
     assert mean.mean == pytest.approx(5, abs=0.3)
@@ -113,6 +116,7 @@ def test_tube_output_loss_of_20_percent_passes_daily_qa_limit():
     assert status(mean) == "pass"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("condition", "protocol"),
     [(HardwareCondition(output=0.5), DAILY), slow(NO_FAULTS, PhantomProtocol(mas=100, size=256))],

@@ -191,6 +191,7 @@ def test_simulated_fault_shifts_scanner_measurement_by_expected_amount(trouble, 
     )
 
 
+@pytest.mark.slow
 def test_every_fault_kind_is_simulated_logged_and_replayable():
     needed = {
         "rate": 0.001,

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pydicom
+import pytest
 
 from p2pftl.scanner.synthetic.sources.phantom_cache import load_case, render_cases
 from p2pftl.scanner.synthetic.sources.shipped_scans import ARCHIVE, read_shipped_scans
@@ -31,12 +32,14 @@ def assert_same_scan(shipped: bytes, rendered: bytes) -> None:
     assert (old.file_meta, old) == (new.file_meta, new), STALE
 
 
+@pytest.mark.slow
 def test_archive_holds_every_scan_of_the_quickstart_in_5_megabytes() -> None:
     names = [case.cache_name for case in list_quickstart_cases()]
     assert len(list(read_shipped_scans(names))) == 240, STALE
     assert ARCHIVE.stat().st_size <= 5_000_000
 
 
+@pytest.mark.slow
 def test_shipped_scans_equal_new_renderings_for_every_scanner_and_class() -> None:
     cases = list_quickstart_cases()
     chosen = list({case.scanner.cache_key: case for case in cases}.values())
@@ -55,6 +58,7 @@ def test_case_with_another_seed_or_dose_is_not_taken_from_the_archive() -> None:
     assert not list(read_shipped_scans(other.cache_name for other in others))
 
 
+@pytest.mark.slow
 def test_anatomy_of_a_shipped_scan_is_rendered_on_demand_and_cached(tmp_path: Path) -> None:
     scenario = load_scenario(SCENARIO, [f"data.cache={tmp_path}"])
     sample = build_federation(scenario).prepare_data().shards["ct-01"].train[0]

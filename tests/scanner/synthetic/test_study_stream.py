@@ -207,6 +207,7 @@ def test_study_selection_is_cached_until_new_study_increments_version() -> None:
     assert one.select_studies() is second
 
 
+@pytest.mark.slow
 def test_study_archive_selects_newest_studies_per_patient() -> None:
     for keep in (1, 3):
         one = archive(arrivals=StudyArrivalSettings(3600, 1.0, keep))
@@ -251,6 +252,7 @@ def test_quarantining_all_new_studies_leaves_one_training_patient_per_class() ->
     assert set(stock.cohorts["train"].labels) == {0, 1}
 
 
+@pytest.mark.slow
 def test_study_archive_keeps_single_pixel_copy_of_selected_studies_only() -> None:
     one = archive(arrivals=StudyArrivalSettings(3600, 1.0))
     for _ in range(60):

@@ -175,6 +175,7 @@ def test_preloaded_modules_exist_and_include_no_code_of_the_user() -> None:
             assert not Path(find_spec(module).origin).is_relative_to(SCENARIOS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("training", "is_shared"),
     [

@@ -69,6 +69,7 @@ main()
 """
 
 
+@pytest.mark.slow
 def test_python_started_by_a_library_ignores_the_working_folder_unlike_a_users_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

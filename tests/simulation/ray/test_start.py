@@ -64,6 +64,7 @@ sys.exit("the node timed out")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("log", "cause"),
     [("Check failed: Timed out waiting for file agent_port", "agent.*15 s"), slow("", "timed out")],

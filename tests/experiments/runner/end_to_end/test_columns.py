@@ -49,6 +49,7 @@ def run(table, tmp_path_factory):
     return train(table, tmp_path_factory.mktemp("run"), evaluate={"subgroups": ["sex", "name"]})
 
 
+@pytest.mark.slow
 def test_model_learns_from_covariates_and_summary_has_covariate_only_baselines(run):
     classifier = studies.read_summary(run)["evaluation"]["classifier"]
     test, own = restore_plan(run.path).test_samples, classifier["by_image"]["auroc"][0]
@@ -101,6 +102,7 @@ def test_feature_cache_is_keyed_by_crop_fraction(tmp_path, slices):
     assert not torch.allclose(*found)
 
 
+@pytest.mark.slow
 def test_generated_scenario_suggests_covariates_and_subgroups_from_manifest(table, tmp_path):
     text = write_starter_scenario(str(tmp_path / "s"), data=table.parent).path.read_text()
     assert "covariates: {age: {range: [20, 90]}}" in text

@@ -55,6 +55,7 @@ def test_distillation_is_independent_of_execution_order_and_affects_every_twin(
     assert all((one.vectors[name] != alone.vectors[name]).any() for name in NAMES)
 
 
+@pytest.mark.slow
 def test_distillation_run_matches_manual_training_with_peers_as_teachers(tmp_path: Path) -> None:
     """Round 0 alone, round 1 with the three others as tutors: written out with learn_from."""
     knowledge = Distil()

@@ -58,6 +58,7 @@ def test_explicit_shrinkage_replaces_the_ridge_penalty(method: str, tmp_path: Pa
     assert len({*losses.values()}) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{"knowledge": HEAD}, slow({"algorithm": "scaffold"})])
 def test_fedavg_server_test_loss_equals_mean_twin_test_loss(keys: Any, tmp_path: Path) -> None:
     summary = run_skewed(tmp_path, **keys, partners="none", cloud="fedavg").summary

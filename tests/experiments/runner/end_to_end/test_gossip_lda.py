@@ -34,6 +34,7 @@ def run(
     return run_locally(write_scenario(folder, SCENARIO, **changes), *options, out=folder / "run")
 
 
+@pytest.mark.slow
 def test_gossip_lda_matches_centralized_training_on_pooled_data(tmp_path: Path) -> None:
     ran, pooled = run(tmp_path / "gossip"), run(tmp_path / "pooled", "--method=pooled")
     assert (ran.code, pooled.code) == (0, 0), ran.err + pooled.err
@@ -49,6 +50,7 @@ def test_gossip_lda_reaches_identical_models_with_simulated_scanners(tmp_path: P
     assert {twin["device"]["status"] for twin in twins} == {"pass"}
 
 
+@pytest.mark.slow
 def test_gossip_lda_run_is_degraded_when_peer_statistics_miss_deadline(tmp_path: Path) -> None:
     ran = run(tmp_path, links={"latency": 1.0}, pace={"use": "synchronous", "deadline": 1})
     assert ran.summary["status"] == "degraded"
@@ -60,6 +62,7 @@ def test_gossip_lda_run_is_degraded_when_accuracy_is_at_chance(tmp_path: Path) -
     assert run(tmp_path, "--no-report", learnable=False, count=300).summary["status"] == "degraded"
 
 
+@pytest.mark.slow
 def test_gossip_lda_run_is_degraded_when_no_twin_meets_min_patients(tmp_path: Path) -> None:
     assert run(tmp_path, knowledge={"min_patients": 1000}).summary["status"] == "degraded"
 
@@ -89,6 +92,7 @@ def test_gossip_lda_finishes_with_a_scripted_attacker(tmp_path: Path, attack: st
     assert ran.summary["records"]["ct-01"]["used"] >= 3
 
 
+@pytest.mark.slow
 def test_model_scenario_and_events_of_0_4_0_are_refused(tmp_path: Path) -> None:
     folder = run(tmp_path, "--no-report").folder
     model = folder / "models/ct-01.safetensors"

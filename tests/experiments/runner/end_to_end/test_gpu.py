@@ -48,6 +48,7 @@ def folder(tmp_path: Path) -> Path:
     return write_case_files(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", keep_fast(CASES, "own-network"))
 def test_run_on_simulated_gpu_matches_cpu_results(folder: Path, case: str) -> None:
     if case.startswith("pretrained"):

@@ -48,6 +48,7 @@ def list_large(sizes):
     return sorted(size for size in sizes if size > SMALL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", keep_fast(COUNTED, "augmented"))
 def test_further_steps_move_no_image_and_add_no_wait(folder, case):
     short, _ = count(folder, COUNTED[case], steps=2)
@@ -74,6 +75,7 @@ def test_further_round_moves_each_model_once_in_each_direction_and_no_image(fold
     assert list_large(long.downloads) == list_large([*short.downloads, model, model])
 
 
+@pytest.mark.slow
 def test_images_that_do_not_fit_go_in_batches_of_their_stored_type_without_a_wait(
     folder, monkeypatch
 ):

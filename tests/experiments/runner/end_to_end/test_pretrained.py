@@ -71,6 +71,7 @@ def count_elements(file: Path) -> int:
     return sum(tensor.numel() for tensor in load_file(file).values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", keep_fast(WAYS, "lora"))
 def test_twin_saves_only_trained_parameters_and_export_is_self_contained(
     folder: Path, way: str
@@ -106,6 +107,7 @@ def test_lora_model_with_ct_windows_and_resizing_can_be_exported(
     export_model(load_model(ran.folder / "models/ct-01.safetensors"), format, folder)
 
 
+@pytest.mark.slow
 def test_load_model_rejects_missing_or_modified_backbone_file(folder: Path) -> None:
     ran = run(folder)
     file = Path(shutil.copy(ran.folder / "models/ct-01.safetensors", folder / "ct"))
@@ -211,6 +213,7 @@ STAGES: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second"),
     [

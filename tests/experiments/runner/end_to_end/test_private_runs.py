@@ -67,6 +67,7 @@ def test_plan_warns_only_when_dp_noise_dominates_signal(tmp_path: Path) -> None:
         assert warning in plan.stdout
 
 
+@pytest.mark.slow
 def test_plan_explains_huge_epsilon_and_trust_assumption_of_distributed_noise(
     tmp_path: Path,
 ) -> None:
@@ -109,6 +110,7 @@ def test_missing_public_dataset_error_names_privacy_setting(
     assert all(part in result.stderr for part in ("privacy.public", str(tmp_path / public), found))
 
 
+@pytest.mark.slow
 def test_dp_rounds_repeated_after_crash_spend_budget_and_use_fresh_noise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -62,6 +62,7 @@ def test_multilabel_and_regression_runs_exchange_models_and_report_metrics(
     assert others <= summary["twins"]["ct-01"]["test"].keys()
 
 
+@pytest.mark.slow
 def test_saved_regression_model_records_target_mean_and_std(
     tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -172,6 +172,7 @@ def test_resume_after_ctrl_c_does_not_repeat_finished_pretraining(
     assert resumed.digest == run_target.digest
 
 
+@pytest.mark.slow
 def test_pretraining_run_is_saved_and_linked_from_target_summary_and_report(
     run_target: CliResult,
 ) -> None:

@@ -123,6 +123,7 @@ def build(num_classes):
 """
 
 
+@pytest.mark.slow
 def test_regmean_merge_equals_least_squares_fit_to_local_layers(make: Make, tmp_path: Path) -> None:
     (tmp_path / "grouped.py").write_text(GROUPED)
     file = make(model={"use": "grouped.py:build"}, transfer="fedper")

@@ -36,6 +36,7 @@ def unlike(tmp_path_factory: pytest.TempPathFactory) -> CliResult:
     return run(tmp_path_factory.mktemp("unlike"), "run", local_baseline=True)
 
 
+@pytest.mark.slow
 def test_unlike_twins_merge_messages_that_hold_only_predictions(unlike: CliResult) -> None:
     predicted = unlike.of(events.RunPlanned)[0].facts["predicted"]
     assert predicted["message_bytes"] - predicted["header_bytes"] == 4 * PUBLIC_IMAGES * 2

@@ -38,6 +38,7 @@ def run(data: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> p2pft
     return train(tmp_path_factory.mktemp("run"), data)
 
 
+@pytest.mark.slow
 def test_run_with_study_level_labels_evaluates_and_reports_per_study(run: p2pftl.Run) -> None:
     scores, evaluation = read_scores(run), read_summary(run)["evaluation"]
     assert (scores["images"], scores["auroc"][0], scores["accuracy"][0]) == (12, 1, 1)

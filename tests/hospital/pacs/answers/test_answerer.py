@@ -63,6 +63,7 @@ def read_remarks(answer: Dataset) -> str:
     return str(answer.get("ImageComments", "")) + " ".join(texts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [KINDS[0], *map(slow, KINDS[1:-1])])
 def test_dicom_report_values_match_offline_prediction(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str

@@ -45,6 +45,7 @@ def model(classes: list[str], tmp_path_factory: pytest.TempPathFactory) -> Train
     return Trained(run / f"models/{TWIN}.safetensors", source, source.list_samples({}, 0).samples)
 
 
+@pytest.mark.slow
 def test_prediction_csv_names_correct_class_with_unsorted_class_list(
     model: Trained, classes: list[str], tmp_path: Path
 ) -> None:
@@ -74,6 +75,7 @@ def test_exported_model_lists_classes_in_output_order(
     assert outputs.argmax(1).tolist() == [*range(len(classes))]
 
 
+@pytest.mark.slow
 def test_dicom_report_names_correct_class_with_unsorted_class_list(
     model: Trained, classes: list[str], logged_store: LoggedStore, tmp_path: Path
 ) -> None:

@@ -107,6 +107,7 @@ def test_per_scan_detection_threshold_uses_best_scoring_slice_of_each_lesion() -
     assert threshold.value == pytest.approx(0.7)
 
 
+@pytest.mark.slow
 def test_oversampling_balances_slices_within_scan_and_leaves_dp_sgd_batches_alone() -> None:
     cohort = replace(make_scans(2, (0, 30)), pixels=np.zeros((2 * SLICES, 64, 64), np.int16))
     cohort = replace(cohort, boxes=tuple(boxes + np.float32(12) for boxes in cohort.boxes))

@@ -104,6 +104,7 @@ def test_encoder_is_refused_in_three_dimensions(tmp_path: Path) -> None:
     assert "task.dimensions" in result.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "transfer", keep_fast(["head", "full", "last_blocks", "lora", "fedbn"], "head")
 )

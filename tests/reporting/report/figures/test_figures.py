@@ -94,6 +94,7 @@ def read_timeline(folder, incidents):
     return bars
 
 
+@pytest.mark.slow
 def test_timeline_ends_training_and_presence_when_a_participant_leaves(tmp_path):
     leaves = [
         {"kind": "leave", "twin": "ct-01", "at": 1},
@@ -104,6 +105,7 @@ def test_timeline_ends_training_and_presence_when_a_participant_leaves(tmp_path)
     assert bars["cloud", "present"] == [(0, 100)]
 
 
+@pytest.mark.slow
 def test_timeline_shows_an_absence_by_round(tmp_path):
     outage = {"kind": "outage", "twin": "ct-02", "at": 2, "until": 3, "unit": "rounds"}
     bars = read_timeline(tmp_path, [outage])
@@ -284,6 +286,7 @@ def test_figures_command_escapes_class_names_that_a_spreadsheet_would_run(tmp_pa
     assert header[1:] == [row[0] for row in rows] == ["'=1+1", "-1", "'@a"]
 
 
+@pytest.mark.slow
 def test_figures_command_writes_selected_figures_and_formats(run, figures, tmp_path):
     def write(*options):
         result = CliRunner().invoke(app, ["figures", str(run), *options])

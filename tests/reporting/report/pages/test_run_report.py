@@ -103,6 +103,7 @@ def test_report_traffic_section_shows_codec_payload_size_and_overhead(tmp_path):
     assert "of the payload" not in alone
 
 
+@pytest.mark.slow
 def test_report_shows_synthetic_label_only_for_synthetic_data(tmp_path):
     synthetic = write_report(save(tmp_path / "a"))
     assert synthetic.count(">synthetic</span>") == 8
@@ -183,6 +184,7 @@ def test_report_limits_number_of_preview_images(tmp_path):
     assert 1 < shown <= 24
 
 
+@pytest.mark.slow
 @pytest.mark.charts
 def test_report_escapes_html_in_scenario_names(tmp_path):
     evil = "<script>alert('x')</script>\"&"

@@ -64,6 +64,7 @@ def changed(
     )
 
 
+@pytest.mark.slow
 def test_fleet_state_tracks_latest_scanner_health_and_image_counts(stream: list[Event]) -> None:
     board = RunState()
     for event in stream:

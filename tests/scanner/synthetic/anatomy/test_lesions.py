@@ -4,6 +4,7 @@ import ctypes
 from dataclasses import replace
 
 import numpy as np
+import pytest
 
 from p2pftl.scanner.synthetic.anatomy.lesions import LungSlice
 from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
@@ -24,6 +25,7 @@ def fill_stack(word):
     ctypes.CFUNCTYPE(None, StackBlock)(lambda block: None)(block)
 
 
+@pytest.mark.slow
 def test_nodule_with_nans_left_on_the_stack_gives_same_image_and_no_floating_point_error():
     """Only OpenBLAS on a processor with AVX-512 is known to read such values."""
     line = pixel_centres(256, 128.0)

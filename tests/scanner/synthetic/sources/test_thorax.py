@@ -89,6 +89,7 @@ def test_synthetic_ct_rejects_too_few_patients_for_class_count():
         SyntheticCT(task="lesion_type", patients=7).list_samples({}, 1)
 
 
+@pytest.mark.slow
 def test_synthetic_ct_uses_own_scanner_for_training_and_rotates_for_test_set(shards):
     assert {s.scanner for s in shards["ct-01"].train + shards["ct-01"].validation} == {
         "SIEMENS B70f"
@@ -288,6 +289,7 @@ def test_load_anatomy_raises_when_cache_file_is_missing(tmp_path, source, shards
         source.load_anatomy([sample], 3)
 
 
+@pytest.mark.slow
 def test_synthetic_ct_cache_location_follows_environment_variable(monkeypatch, tmp_path):
     monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path / "from-env"))
     source = SyntheticCT(patients=4, slices=1)
@@ -310,6 +312,7 @@ def test_synthetic_ct_read_of_no_samples_returns_empty_dataset():
     assert len(SyntheticCT().read([])) == 0
 
 
+@pytest.mark.slow
 def test_synthetic_ct_rejects_truncated_file(tmp_path):
     source = SyntheticCT(patients=4, slices=1, cache=str(tmp_path))
     sample = prepared(source)["ct-02"].train[0]

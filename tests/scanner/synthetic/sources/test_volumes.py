@@ -39,6 +39,7 @@ def structure(cohort: VolumeCohort, name: str, row: int = 0) -> np.ndarray:
     return cohort.masks[row] == STRUCTURES.index(name) + 1
 
 
+@pytest.mark.slow
 def test_synthetic_volume_masks_match_organ_hu_and_position(shards: dict[str, Shard]) -> None:
     cohort = SMALL.read(shards["ct-01"].test)
     assert cohort.contoured.all()
