@@ -11,8 +11,9 @@ from p2pftl.learning.config import Backbone, ComputeSettings, ModelSpec, Precisi
 from p2pftl.learning.networks.backbones import build_backbone
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
-from p2pftl.learning.torch_setup import prepare_torch
+from p2pftl.learning.torch_setup import prepare_torch, preserve_torch_settings, use_threads
 from tests.support.cases import keep_fast, slow
+from tests.support.stand_in_gpu import use_stand_in_gpu
 
 prepare_torch()
 BACKBONES: tuple[Backbone, ...] = (
@@ -227,6 +228,23 @@ def test_compact_backbone_does_not_import_torchvision() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_prepare_torch_sets_single_thread_and_deterministic_algorithms() -> None:
-    assert torch.get_num_threads() == 1
-    assert torch.are_deterministic_algorithms_enabled()
+def test_deterministic_algorithms_are_used_with_a_gpu_or_more_threads() -> None:
+    torch.set_deterministic_debug_mode("default")
+    with preserve_torch_settings():
+        prepare_torch()
+        assert (torch.get_num_threads(), torch.get_deterministic_debug_mode()) == (1, 0)
+        with use_threads(2):
+            assert torch.are_deterministic_algorithms_enabled()
+    assert not torch.are_deterministic_algorithms_enabled()
+    with preserve_torch_settings(), use_stand_in_gpu():
+        prepare_torch()
+        assert torch.are_deterministic_algorithms_enabled()
+
+
+@pytest.mark.slow
+def test_torch_is_prepared_without_its_compiler() -> None:
+    code = (
+        "import sys; from p2pftl.learning.torch_setup import prepare_torch; prepare_torch();"
+        "sys.exit('torch._inductor' in sys.modules)"
+    )
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
