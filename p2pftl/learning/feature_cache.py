@@ -159,7 +159,9 @@ class CachedFeatures:
                 probe = self.network.forward_until(noise, layers.depth).float().cpu()
             self._probes.setdefault((layers.depth, shape), probe[0])
             batch = (_choose_batch(self.network, noise), *shape)
-            settings = self.network.compute, self.network.is_private, self.network.math
+            # Methods differ in TensorFloat-32, but share their features on a CPU, which lacks it.
+            math = None if self.network.device.type == "cpu" else self.network.math
+            settings = self.network.compute, self.network.is_private, math
             facts = f"{batch} {settings} {torch.__version__} {self._code}".encode()
             parts = (self.network.constants_digest, layers.values, probe.numpy().tobytes(), facts)
             name = hashlib.sha256(b"".join(parts)).hexdigest()[:32]
