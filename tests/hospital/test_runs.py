@@ -175,7 +175,7 @@ def test_three_site_processes_finish_with_same_shared_scores(tmp_path: Path) -> 
     assert scores == [scores[0]] * 3
     for name, expected in {"north": [0, 5], "south": [5, 0], "west": [5, 5, 0]}.items():
         profiles = json.loads(next(tmp_path.glob(f"{name}/site/*/profiles.json")).read_text())
-        assert [one["suppressed_below"] for one in profiles.values()] == expected
+        assert [one["suppressed_below"] for one in profiles["twins"].values()] == expected
 
 
 @pytest.mark.parametrize(
