@@ -84,6 +84,8 @@ def run_peer(
     return watch(
         [str(python), "-m", f"benchmarks.peers.{name}", "--archive", str(archive), *sizes],
         folder=home,
+        awaited=None,
+        terminal=False,
         memory=memory,
         every=measure.SIZED if memory else measure.TIMED,
         PYTHONPATH=str(ROOT),
