@@ -106,7 +106,7 @@ check: $(DEV)
 	$(BIN)/ruff format --check .
 	$(BIN)/python tests/project/check_source.py
 	$(BIN)/mypy
-	$(BIN)/lint-imports --no-cache --config tests/project/import_contracts.toml
+	$(BIN)/lint-imports --no-cache tests/project/import_contracts.toml
 
 guard: $(DEV)
 	$(BIN)/python -m benchmarks.guard $(or $(BASE),HEAD)
