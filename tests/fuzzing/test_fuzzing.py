@@ -1,6 +1,6 @@
 """Fuzz twins and clouds: bad messages are refused with a code, and honest twins go on.
 
-`python -m tests.fuzzing` sends five times as many.
+`python -m tests.fuzzing` sends 25 times as many.
 """
 
 import math
@@ -16,9 +16,9 @@ from tests.fuzzing.fuzz import Mode
 @pytest.mark.parametrize(
     ("mode", "messages", "codes"),
     [
-        ("forged", 20_000, {"accepted", "E412", "E420", "E421", "E422", "E423", "E424", "E425"}),
-        ("mutated", 50_000, {"E401", "E402", "E403", "E404", "E412"}),
-        ("damaged", 150_000, {"E401", "E406", "E411", "E419"}),
+        ("forged", 4_000, {"accepted", "E412", "E420", "E421", "E422", "E423", "E424", "E425"}),
+        ("mutated", 10_000, {"E401", "E402", "E403", "E404", "E412"}),
+        ("damaged", 30_000, {"E401", "E406", "E411", "E419"}),
     ],
 )
 @pytest.mark.slow

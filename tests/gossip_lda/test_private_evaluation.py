@@ -184,6 +184,7 @@ def test_score_histogram_is_not_sent_unless_privacy_budget_was_charged(
     assert count_large_messages() == 1
 
 
+@pytest.mark.slow_cases(12)
 @pytest.mark.parametrize("step", range(12))
 @pytest.mark.parametrize("twin", ["ct-01", "ct-04"])
 @pytest.mark.slow

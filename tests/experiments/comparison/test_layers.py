@@ -152,8 +152,9 @@ def test_planned_scenario_has_the_value_of_the_last_layer(route: str) -> None:
     settings(max_examples=12)(given(LAYERS, LAYERS, LAYERS)(check_layers))(route)
 
 
+@pytest.mark.slow_cases(1)
 @pytest.mark.slow
-@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("route", ROUTES[::-1])  # the command line costs most
 def test_scenario_saved_by_a_finished_run_has_the_value_of_the_last_layer(route: str) -> None:
     settings(max_examples=3)(given(LAYERS, LAYERS, LAYERS)(check_layers))(route)
 

@@ -31,6 +31,7 @@ from p2pftl.simulation.checkpoint_store import (
 )
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant_state import SchedulerState
+from tests.support.cases import sweep
 from tests.support.runs import (
     COMMAND,
     FAULTY_SCENARIO,
@@ -102,7 +103,7 @@ DRAWN = np.random.default_rng(18).uniform(size=8)  # one for each pair of execut
     [
         *MOMENTS,
         *(
-            (
+            sweep(
                 ("local", "ray")[k % 2],
                 ("local", "ray")[k // 2 % 2],
                 (signal.SIGKILL, signal.SIGTERM)[k // 4 % 2],

@@ -156,6 +156,7 @@ MOMENTS: list[tuple[str, float, int, tuple[str, ...]]] = [
 ]
 
 
+@pytest.mark.slow_cases(7)
 @pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize(("moment", "delay", "number", "arguments"), MOMENTS)

@@ -114,6 +114,7 @@ def test_run_succeeds_in_second_attempt_if_a_process_of_ray_dies_during_the_star
         assert run.living() == strays(short) == []
 
 
+@pytest.mark.slow_cases(2)
 @pytest.mark.parametrize(
     ("victim", "moment"),
     [

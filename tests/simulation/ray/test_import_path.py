@@ -104,6 +104,7 @@ executor.stop()
 """
 
 
+@pytest.mark.slow_cases(5)
 @pytest.mark.ray
 @pytest.mark.slow
 @pytest.mark.parametrize("cluster", ["forks", "no forks", "own"])
