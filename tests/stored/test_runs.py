@@ -138,11 +138,21 @@ def test_stopped_run_keeps_its_split_also_when_it_is_resumed_with_its_scenario(
     assert list_losses(folder / "stopped-skewed") == pytest.approx(expected, ROUNDING)
 
 
+@pytest.mark.parametrize("release", RELEASES)
+def test_comparison_opens_and_its_runs_have_the_stored_scores(release: str, tmp_path: Path) -> None:
+    folder = unpack_release(release, tmp_path, "project")
+    call(folder, "figures both --format csv")
+    rows = [row for row in read_rows(folder / "both/summary.csv") if row["metric"] == "auroc"]
+    assert [row["variant"] for row in rows] == ["gossip", "local"]
+    for row in rows:
+        run = p2pftl.open(folder / "both" / row["variant"] / "seed-1")
+        assert run.headline.value == pytest.approx(float(row["mean"]), abs=1e-5)  # six digits
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_comparison_is_repeated_without_losing_a_run(release: str, tmp_path: Path) -> None:
     folder = unpack_release(release, tmp_path, "project")
-    call(folder, "figures both --format csv")
     runs = {name: read_tree(folder / f"both/{name}/seed-1") for name in ("gossip", "local")}
     scores = [row["mean"] for row in read_rows(folder / "both/summary.csv")]
     printed = call(folder, "compare study.yaml --methods gossip,local --seeds 1 --out both")
