@@ -204,9 +204,9 @@ class FrozenLayers:
         """Compute the features of inputs [B, ...] without caching them."""
         if not self.depth:
             return inputs
-        network = self.cache.network
-        images, covariates = split_covariates(inputs, network.covariates)
-        return attach_covariates(network.apply_memory_format(self._run(images)), covariates)
+        images, covariates = split_covariates(inputs, self.cache.network.covariates)
+        # Stacked as cached features are, because the strides can select another kernel.
+        return attach_covariates(self._stack([*self._run(images)]), covariates)
 
     def get_or_compute_features(self, inputs: Tensor) -> Tensor:
         """Return the features of inputs [B, ...], computing only those that are not cached."""
