@@ -22,7 +22,8 @@ from p2pftl.twin.client_sampling import ClientSampling
 from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
 from p2pftl.twin.interfaces import FINGERPRINT_LENGTH, DeviceStatus
 from p2pftl.twin.messaging import find_round_partners
-from p2pftl.twin.transport.messages import MessageHeader, pack_message_header
+from p2pftl.twin.transport.messages import MessageHeader
+from p2pftl.twin.transport.wire_format import measure_header
 
 MAX_INSPECTED_ROUNDS = 1000
 
@@ -268,9 +269,8 @@ def measure_message_size(
         sent_at=0.0,
         reply_to=-1,
         device_status=_initial_device_status(federation, first),
-        sha256=bytes(32),
     )
-    head = len(pack_message_header(header, payload))
+    head = measure_header(header)
     return head + payload.nbytes, head
 
 

@@ -34,7 +34,7 @@ from p2pftl.learning.distillation.extension import extend_transfer, has_extra_pa
 from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.thresholds import DEFAULT_THRESHOLD, ThresholdRule, find_positive_class
 from p2pftl.learning.transfer import Transfer
-from p2pftl.policies.attacks.interfaces import list_attackers
+from p2pftl.policies.attacks.interfaces import Attack, list_attackers
 from p2pftl.policies.attacks.script import check_backdoor_target
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import check_devices
@@ -312,6 +312,9 @@ class Federation:
             absent_rounds=self.simulated_network.list_absent_rounds(),
             cloud_overrules_gossip=bool(
                 strategy and (strategy.robust_rule or strategy.forms_clusters)
+            ),
+            has_forged_headers=any(
+                type(one.attack).forge_header is not Attack.forge_header for one in scenario.attacks
             ),
         )
 

@@ -2,14 +2,15 @@
 
 import heapq
 import math
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import IntEnum
 
 import numpy as np
 import numpy.typing as npt
-from xxhash import xxh3_128_digest
 
 from p2pftl.core.events import Event
+from p2pftl.twin.transport.messages import MessageHeader
+from p2pftl.twin.transport.round_proofs import RoundProof
 
 
 class QueueEventKind(IntEnum):
@@ -26,20 +27,6 @@ class QueueEventKind(IntEnum):
 
 
 @dataclass(frozen=True)
-class CachedPayloadHash:
-    """The SHA-256 of a simulated payload, so that its receivers need not compute it again.
-
-    Only the simulator sets it. A live node always hashes what it receives.
-
-    Attributes:
-        checksum: XXH3 of the payload, which shows a change at a small part of the cost
-    """
-
-    checksum: bytes
-    digest: bytes
-
-
-@dataclass(frozen=True)
 class MessageInTransit:
     """A simulated message in transit, with its virtual arrival times.
 
@@ -47,35 +34,35 @@ class MessageInTransit:
         sender: the actual sender's name, regardless of what the message header claims
         arrival_times: virtual arrival times, one per copy, ascending
         message_number: order among messages of one sender that arrive at the same instant
+        head: the header, or its bytes if the message is sealed
         payload: encoded values; None in the scheduler, which needs only the times
-        cached_hash: hash of the payload as it was sent
         signature: see `Message`
         sent_at: virtual time of sending
+        size: see `PlainMessage`
+        witnesses: those that no signature holds
     """
 
     sender: str
     receiver: str
     arrival_times: tuple[float, ...]
     message_number: int
-    head: bytes
+    head: MessageHeader | bytes
     payload: npt.NDArray[np.uint8] | None
-    cached_hash: CachedPayloadHash | None = field(default=None, compare=False, repr=False)
     signature: bytes = b""
     sent_at: float = 0.0
-
-    @property
-    def payload_hash(self) -> bytes | None:
-        """SHA-256 of the payload if it is known and the payload is unchanged, else None."""
-        if self.payload is None or self.cached_hash is None:
-            return None
-        if self.cached_hash.checksum != xxh3_128_digest(self.payload.data):
-            return None
-        return self.cached_hash.digest
+    size: int = 0
+    witnesses: tuple[RoundProof, ...] = ()
 
     @property
     def envelope_id(self) -> tuple[str, int]:
         """Identifier of the message, unique in the run."""
         return self.sender, self.message_number
+
+    def drop_content(self) -> MessageInTransit:
+        """Return only what the scheduler needs."""
+        return MessageInTransit(
+            self.sender, self.receiver, self.arrival_times, self.message_number, b"", None
+        )
 
 
 @dataclass(frozen=True)
@@ -180,7 +167,7 @@ class EventQueue:
     def save_state(self) -> EventQueueState:
         """Return the queue's state for a checkpoint."""
         entries = [
-            (t, int(kind), source, order, _drop_cached_hash(entry.content))
+            (t, int(kind), source, order, entry.content)
             for entry in self.entries
             for t, kind, source, order in [entry.key]
         ]
@@ -193,10 +180,6 @@ class EventQueue:
             _QueueEntry((t, QueueEventKind(kind), source, order), content)
             for t, kind, source, order, content in saved.entries
         ]
-
-
-def _drop_cached_hash(content: QueueContent) -> QueueContent:
-    return replace(content, cached_hash=None) if isinstance(content, MessageInTransit) else content
 
 
 @dataclass(frozen=True)

@@ -80,7 +80,7 @@ class LocalExecutor:
         name, until = self._orders.pop(index)
         step = self.worker.advance(name, until)
         self._in_flight.extend(step.envelopes)
-        headers = tuple(replace(envelope, head=b"", payload=None) for envelope in step.envelopes)
+        headers = tuple(envelope.drop_content() for envelope in step.envelopes)
         report = ParticipantAdvanced(replace(step, envelopes=headers))
         if self.shuffle is not None:
             return [report]

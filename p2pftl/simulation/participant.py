@@ -2,14 +2,12 @@
 
 import math
 from collections import deque
-from dataclasses import dataclass
-
-from xxhash import xxh3_128_digest
+from dataclasses import dataclass, replace
+from functools import cached_property
 
 from p2pftl.core import events
 from p2pftl.learning.privacy.ledger import LEDGER_TYPES, LedgerContent, SimulatedLedger
 from p2pftl.simulation.event_queue import (
-    CachedPayloadHash,
     EventQueue,
     EventQueueState,
     MessageInTransit,
@@ -21,7 +19,9 @@ from p2pftl.topology.uplink import QUEUE_TYPES, SendQueue
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import CHECKPOINT_TYPES, PeerCheckpoint
 from p2pftl.twin.cloud import Cloud
-from p2pftl.twin.transport.messages import ROUND_KINDS, Message
+from p2pftl.twin.sealing import Sealer
+from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader, PlainMessage
+from p2pftl.twin.transport.wire_format import Message
 from p2pftl.twin.twin import Twin
 
 MIN_TRAINING_TIME = 1e-6
@@ -64,6 +64,7 @@ class SimulatedParticipant:
         self.event_queue = EventQueue()
         self.send_queue = SendQueue.create(simulated_network.find_uplink(peer.name))
         duration = peer.settings.duration if isinstance(peer, Twin | Cloud) else None
+        self._is_sealed = isinstance(peer, Twin | Cloud) and peer.settings.seals_messages
         self._ends_at = duration or math.inf
         samples = 0.0
         if twin and not twin.settings.sampling:  # an unsampled twin takes no time
@@ -119,7 +120,7 @@ class SimulatedParticipant:
             if kind is QueueEventKind.TIME_UP:
                 self._feed(t, io.TimeUp())
             elif isinstance(content, MessageInTransit):
-                self._feed(t, _open_envelope(content))
+                self._feed(t, self._open_envelope(content))
             elif self.twin and self.twin.retired:
                 continue
             elif (
@@ -236,36 +237,60 @@ class SimulatedParticipant:
         """
         name = self.peer.name
         header = send.header
-        message = send.message
+        size = send.message.size
         # Exchange-specific kinds can be sent several times per round, and need independent draws.
         draw = header.incarnation if header.kind in ROUND_KINDS else send.number
         transit = self.simulated_network.simulate_transmission(
             name,
             header.receiver,
             header.sent_at,
-            send.size,
+            size,
             header.round,
             draw,
             send.patience,
             self.send_queue,
         )
         sent = events.MessageSent(
-            t=header.sent_at, twin=name, to=header.receiver, round=header.round, bytes=send.size,
+            t=header.sent_at, twin=name, to=header.receiver, round=header.round, bytes=size,
             arrives=transit.arrives, lost=transit.lost, copies=transit.copies,
         )  # fmt: skip
         self._events.append(sent)
         if transit.arrives is not None:
             times = tuple(t for t in (transit.arrives, transit.duplicate_arrives) if t is not None)
-            digest = send.payload_hash
-            cached = (
-                CachedPayloadHash(xxh3_128_digest(message.payload.data), digest) if digest else None
-            )
-            envelope = MessageInTransit(
-                name, header.receiver, times, send.number, message.head, message.payload, cached,
-                message.signature, header.sent_at,
-            )  # fmt: skip
-            self._envelopes.append(envelope)
+            self._envelopes.append(self._fill_envelope(send, times))
         return io.Receipt(send.number, transit.arrives)
+
+    @cached_property
+    def sealer(self) -> Sealer:
+        """Seals and opens the peer's messages, in a run that needs it."""
+        peer = self.peer
+        assert isinstance(peer, Twin | Cloud)
+        return Sealer(peer.keys, peer.settings, peer.mailbox.expectation)
+
+    def _fill_envelope(self, send: io.Send, arrival_times: tuple[float, ...]) -> MessageInTransit:
+        plain = send.message
+        envelope = MessageInTransit(
+            self.peer.name, send.header.receiver, arrival_times, send.number, plain.header,
+            plain.payload, b"", send.header.sent_at, plain.size, plain.witnesses,
+        )  # fmt: skip
+        if not self._is_sealed:
+            return envelope
+        sealed = self.sealer.seal(plain, envelope.receiver)
+        # A run that is resumed on a cluster has proofs from before it sealed its messages.
+        unsigned = tuple(one for one in plain.witnesses if not one.signature)
+        return replace(envelope, **vars(sealed), witnesses=unsigned)
+
+    def _open_envelope(self, envelope: MessageInTransit) -> io.Received:
+        head = envelope.head
+        assert envelope.payload is not None
+        if isinstance(head, MessageHeader):
+            plain = PlainMessage(head, envelope.payload, envelope.size, envelope.witnesses)
+            return io.Received(envelope.sender, plain, envelope.sent_at)
+        sealed = Message(head, envelope.payload, envelope.signature)
+        opened = self.sealer.open(sealed, envelope.sender)
+        if isinstance(opened, PlainMessage):
+            opened = replace(opened, witnesses=opened.witnesses + envelope.witnesses)
+        return io.Received(envelope.sender, opened, envelope.sent_at)
 
     def _build_step_result(self, *, round_done: bool) -> StepResult:
         upcoming = self.event_queue.next_time()
@@ -296,9 +321,3 @@ class SimulatedParticipant:
         # A received message can bring the next send forward only in lockstep or with a cloud.
         reacts = twin.settings.pace.lockstep or twin.settings.cloud is not None
         return earliest, self._min_training_time if reacts else math.inf
-
-
-def _open_envelope(envelope: MessageInTransit) -> io.Received:
-    assert envelope.payload is not None
-    message = Message(envelope.head, envelope.payload, envelope.signature)
-    return io.Received(envelope.sender, message, envelope.sent_at, envelope.payload_hash)

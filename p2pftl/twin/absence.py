@@ -464,7 +464,7 @@ class RoundState:
         if reply is None or reply.header.withheld or self.role is Role.SITS_OUT:
             return False
         # Since its upload, the twin may have joined its partners in a later round than the cloud's.
-        return self.number <= max(reply.header.round, reply.header.last_merged)
+        return self.number <= max(reply.header.round, reply.header.reached_round)
 
     @property
     def is_upload_lost(self) -> bool:

@@ -36,6 +36,7 @@ from p2pftl.twin.interfaces import (
 from p2pftl.twin.messaging import StartedTraining
 from p2pftl.twin.transport.mailbox import MailboxState, ReceivedUpdate, SeenMessages
 from p2pftl.twin.transport.messages import MessageHeader
+from p2pftl.twin.transport.round_proofs import RoundProof
 
 EMPTY_VECTOR: Vector = np.empty(0, np.float32)
 
@@ -262,7 +263,7 @@ class TwinCheckpoint:
     seq: int
     last_merged: dict[str, int]
     mailbox: MailboxState
-    round_proofs: list[bytes]
+    round_proofs: list[RoundProof]
     exchange: object
     attack_hooks: object
 
@@ -285,7 +286,7 @@ class CloudCheckpoint:
     latest_rounds: dict[str, int]
     closes: float
     mailbox: MailboxState
-    round_proofs: list[bytes]
+    round_proofs: list[RoundProof]
 
 
 PeerCheckpoint = TwinCheckpoint | CloudCheckpoint
@@ -306,6 +307,7 @@ CHECKPOINT_TYPES = (
     MailboxState,
     MessageHeader,
     ReceivedUpdate,
+    RoundProof,
     RoundState,
     SeenMessages,
     SharedModel,

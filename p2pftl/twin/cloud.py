@@ -42,14 +42,14 @@ from p2pftl.twin.cloud_interfaces import (
     Upload,
 )
 from p2pftl.twin.endpoint import Endpoint
-from p2pftl.twin.interfaces import Bytes, Codec, DeviceStatus
+from p2pftl.twin.interfaces import Bytes, DeviceStatus
 from p2pftl.twin.lasting_values import find_lasting_ranges, read_values, replace_values
 from p2pftl.twin.merging import drop_non_finite_scores, filter_uploads
 from p2pftl.twin.messaging import make_message_number
 from p2pftl.twin.security.keys import ParticipantKeys
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
-from p2pftl.twin.transport.messages import MessageHeader, hash_payload
+from p2pftl.twin.transport.messages import MessageHeader
 from p2pftl.twin.twin import NO_PAYLOAD
 
 
@@ -92,7 +92,7 @@ class Cloud:
         self.settings = settings
         self.cloud_settings = settings.cloud
         self.keys = keys
-        self.endpoint = Endpoint(keys, settings, topology)
+        self.endpoint = Endpoint(keys.name, settings, topology)
         self.layout = layout
         self.task = task
         self.initial = initial
@@ -170,7 +170,7 @@ class Cloud:
             latest_rounds=self.latest_rounds,
             closes=self.closes,
             mailbox=self.mailbox.save_state(),
-            round_proofs=self.endpoint.signer.proofs.save_state(),
+            round_proofs=self.endpoint.proofs.leaders,
         )
 
     def load_checkpoint(self, saved: PeerCheckpoint) -> None:
@@ -181,7 +181,7 @@ class Cloud:
         self.latest_rounds = saved.latest_rounds
         self.closes = saved.closes
         self.mailbox.restore_state(saved.mailbox)
-        self.endpoint.signer.proofs.restore_state(saved.round_proofs)
+        self.endpoint.proofs.leaders = saved.round_proofs
 
     def _build_state(self) -> CloudState:
         return CloudState(
@@ -453,7 +453,7 @@ class Cloud:
         """Forget the answered uploads, and call the missing twins to the next round."""
         number = self._find_current_round() + self.cloud_settings.every
         for name in sorted(self._find_missing_twins(number)):
-            header = self._build_header(t, name, "answer", (), hash_payload(NO_PAYLOAD))
+            header = self._build_header(t, name, "answer", ())
             header = replace(header, round=min(number, self.settings.rounds - 1))
             call = self.endpoint.send(header, NO_PAYLOAD, self.cloud_settings.deadline)
             self._calls[call.number] = name
@@ -477,7 +477,7 @@ class Cloud:
         """Return the round that the twins have reached. No single twin's claim can raise it."""
         if self.settings.unsampled_sleep:  # most twins are in an old round, and none attacks
             return self._latest_round
-        proofs = self.endpoint.signer.proofs
+        proofs = self.endpoint.proofs
         limit = proofs.highest_confirmed_round
         if len(self.settings.everyone) <= 2:  # there is no witness
             limit = proofs.highest_claimed_round
@@ -536,7 +536,7 @@ class Cloud:
         Args:
             declined: the twins that get no model
         """
-        encoder = _AnswerEncoder(self.settings.codecs["answer"])
+        encoder = _AnswerEncoder(self.settings)
         for name in sorted(self.uploads.keys() - declined):
             if name in models:
                 ranges = self.uploads[name].header.ranges
@@ -549,22 +549,16 @@ class Cloud:
             if is_ahead or not ranges:
                 self.send_reply(t, name, "answer", (), NO_PAYLOAD)
                 continue
-            self.send_reply(t, name, "answer", ranges, *encoder.encode(values))
+            self.send_reply(t, name, "answer", ranges, encoder.encode(values))
             self.attendance.record_answer(name, make_message_number(self.incarnation, self.seq))
 
     def send_reply(
-        self,
-        t: float,
-        receiver: str,
-        kind: str,
-        ranges: Ranges,
-        payload: Bytes,
-        sha256: bytes | None = None,
+        self, t: float, receiver: str, kind: str, ranges: Ranges, payload: Bytes
     ) -> None:
-        """Send a twin a reply to its pending upload. `sha256` is the payload's hash, if known."""
+        """Send a twin a reply to its pending upload."""
         upload = self.uploads[receiver].header
         header = replace(
-            self._build_header(t, receiver, kind, ranges, sha256 or hash_payload(payload)),
+            self._build_header(t, receiver, kind, ranges),
             round=upload.round,
             samples=upload.samples,
             reply_to=make_message_number(upload.incarnation, upload.seq),
@@ -572,9 +566,7 @@ class Cloud:
         if self.keys.has_public_keys(receiver):  # it may have been removed since its upload
             self._outputs.append(self.endpoint.send(header, payload))
 
-    def _build_header(
-        self, t: float, receiver: str, kind: str, ranges: Ranges, sha256: bytes
-    ) -> MessageHeader:
+    def _build_header(self, t: float, receiver: str, kind: str, ranges: Ranges) -> MessageHeader:
         """Build the header of the cloud's next message, which refers to no upload yet."""
         self.seq += 1
         reached = self._find_current_round()
@@ -598,29 +590,30 @@ class Cloud:
             mass=1.0,
             degree=0,
             closes=0.0,
-            last_merged=reached,
+            last_merged=-1,
             sent_at=float(t),
             reply_to=NO_REPLY,
             device_status=DeviceStatus() if ranges else DeviceStatus(quality=0.0),
-            sha256=sha256,
-        ).with_counted_round(self.counted_rounds.get(receiver, -1))
+            counted_round=self.counted_rounds.get(receiver, -1),
+            reached_round=reached,
+        )
 
 
 class _AnswerEncoder:
     """An encoder that reuses its last result, because most twins get the same model."""
 
-    def __init__(self, codec: Codec) -> None:
-        self._codec = codec
+    def __init__(self, settings: ProtocolSettings) -> None:
+        self._settings = settings
         self._values: Vector | None = None
-        self._encoded = NO_PAYLOAD, b""
+        self._encoded = NO_PAYLOAD
 
-    def encode(self, values: Vector) -> tuple[Bytes, bytes]:
-        """Return the payload for `values`, and its hash."""
+    def encode(self, values: Vector) -> Bytes:
+        """Return the payload for `values`."""
         last = self._values
         if last is None or not (values is last or are_bitwise_equal(values, last)):
-            payload = self._codec.encode(values)
             self._values = values
-            self._encoded = payload, hash_payload(payload)
+            payload = self._settings.codecs["answer"].encode(values)
+            self._encoded = self._settings.protect_payload(payload)
         return self._encoded
 
 

@@ -14,31 +14,30 @@ from p2pftl.topology.graph import Topology
 from p2pftl.twin.io import Received, Send
 from p2pftl.twin.message_checks import check_header_plausible
 from p2pftl.twin.messaging import make_message_number
-from p2pftl.twin.security.encryption import ENCRYPTED_MAGIC
-from p2pftl.twin.security.keys import ParticipantKeys
-from p2pftl.twin.security.signing import MessageSigner
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
-from p2pftl.twin.transport.messages import ROUND_KINDS, Message, MessageHeader
+from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader, PlainMessage
+from p2pftl.twin.transport.round_proofs import RoundProof, RoundProofs
+from p2pftl.twin.transport.wire_format import measure_header
 
 
 class Endpoint:
-    """Network endpoint of a participant: signs outgoing messages and verifies incoming ones.
+    """Network endpoint of a participant: addresses outgoing messages, and checks incoming ones.
 
     Every message passes through here, so no protocol can use a link that the topology lacks.
 
     In events and on simulated links, a message's size is its header plus its payload. The overhead
     of signatures, encryption, TCP and TLS is excluded, so results do not depend on it.
+
+    Attributes:
+        proofs: evidence of the rounds that twins have reached
     """
 
-    def __init__(
-        self, keys: ParticipantKeys, settings: ProtocolSettings, topology: Topology
-    ) -> None:
-        self.name = keys.name
-        self.keys = keys
+    def __init__(self, name: str, settings: ProtocolSettings, topology: Topology) -> None:
+        self.name = name
         self.settings = settings
         self.topology = topology
-        self.signer = MessageSigner(keys, settings.twins, settings.required_round_confirmations)
+        self.proofs = RoundProofs(settings.required_round_confirmations)
 
     def send(
         self,
@@ -47,7 +46,7 @@ class Endpoint:
         patience: float = math.inf,
         forged: MessageHeader | None = None,
     ) -> Send:
-        """Sign a message with this participant's key, and encrypt it if encryption is enabled.
+        """Return the request to send a message with the witnesses of this participant's round.
 
         Args:
             payload: encoded values, which must not be changed afterwards
@@ -66,13 +65,12 @@ class Endpoint:
                 fix="add the edge, or send only to neighbours. An exchange that replies to senders"
                 " must set needs_both_directions = True",
             )
-        message = self.signer.sign(forged or header, payload)
+        carried = forged or header
+        witnesses = self.proofs.find_supporting_proofs(self.name)
+        self._add_proof(RoundProof(self.name, max(carried.round, 0)))
+        size = measure_header(carried) + payload.nbytes
         number = make_message_number(header.incarnation, header.seq)
-        size = len(message.head) + message.payload.nbytes
-        if not self.settings.encrypt:
-            return Send(header, message, number, size, patience, header.sha256)
-        message = self.signer.cipher.encrypt(message, header.receiver)
-        return Send(header, message, number, size, patience)
+        return Send(header, PlainMessage(carried, payload, size, witnesses), number, patience)
 
     def receive(
         self,
@@ -82,7 +80,7 @@ class Endpoint:
         check: Callable[[ReceivedUpdate], None],
         round: int,
     ) -> tuple[MessageReceived | MessageRefused, ReceivedUpdate | None]:
-        """Verify, decode and check a message; the update is None if it is refused.
+        """Decode and check a message; the update is None if it is refused.
 
         The times in the update's header are those of the receiver's clock.
 
@@ -92,24 +90,17 @@ class Endpoint:
             round: round of the receiver
         """
         sender = received.sender
+        message = received.message
         try:
-            message, signed_round = self._open(received)
-            update = mailbox.validate_and_decode(
-                message.head, message.payload.data, t, received.payload_hash, sender
-            )
-            header = update.header
-            if header.round != signed_round:
-                raise MessageError(
-                    codes.INVALID_ROUND, "the message's signature and header state different rounds"
-                )
-            # Neighbours' own signatures supply one witness. Further witnesses have to be forwarded.
-            if (
-                header.kind != "update"
-                or header.round > round
-                or self.settings.required_round_confirmations > 1
-            ):
-                self.signer.verify_round_proofs(message)
-            check_header_plausible(update, self.settings, self.topology, self.signer.proofs)
+            if isinstance(message, MessageError):
+                raise message
+            header = message.header
+            self._add_proof(message.proof or RoundProof(sender, header.round))
+            update = mailbox.validate_and_decode(message, sender, t)
+            # Neighbours' own messages supply one witness. Further witnesses have to be forwarded.
+            if header.kind != "update" or header.round > round or self.proofs.witnesses > 1:
+                self._add_witnesses(message)
+            check_header_plausible(update, self.settings, self.topology, self.proofs)
             update = _convert_times(update, received.sent_at)
             if header.kind in ROUND_KINDS:
                 mailbox.reject_duplicate_update(update)
@@ -119,26 +110,23 @@ class Endpoint:
                 t=t, twin=self.name, sender=sender, round=round, code=error.code,
                 reason=error.problem,
             ), None  # fmt: skip
-        size = len(message.head) + message.payload.nbytes
         return MessageReceived(
-            t=t, twin=self.name, sender=sender, round=header.round, bytes=size,
+            t=t, twin=self.name, sender=sender, round=header.round, bytes=message.size,
             staleness=t - update.header.sent_at,
         ), update  # fmt: skip
 
-    def _open(self, received: Received) -> tuple[Message, int]:
-        """Return the decrypted message, and the round that its sender signed it for."""
-        sender = received.sender
-        message = received.message
-        if (
-            sender == self.name
-            or sender not in self.settings.peers
-            or not self.keys.has_public_keys(sender)
-        ):
-            raise MessageError(codes.UNKNOWN_SENDER, "the sender is not a peer in this run")
-        if self.settings.encrypt and not message.head.startswith(ENCRYPTED_MAGIC):
-            raise MessageError(codes.DECRYPTION_FAILED, "the message is not encrypted, but must be")
-        message = self.signer.cipher.decrypt(message, sender)
-        return message, self.signer.verify(message, sender)
+    def _add_proof(self, proof: RoundProof) -> None:
+        if proof.signer in self.settings.twins:  # the cloud has no rounds of its own
+            self.proofs.add_if_new(proof)
+
+    def _add_witnesses(self, message: PlainMessage) -> None:
+        """Store the proofs of other twins' rounds, or raise E423 if a needed one is forged."""
+        if any(map(self.proofs.is_new, message.false_witnesses)):
+            raise MessageError(
+                codes.INVALID_ROUND, "the signature that confirms the sender's round is forged"
+            )
+        for proof in message.witnesses:
+            self.proofs.add_if_new(proof)
 
 
 def _convert_times(update: ReceivedUpdate, sent_at: float) -> ReceivedUpdate:

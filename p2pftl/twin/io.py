@@ -8,10 +8,11 @@ import math
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from p2pftl.core.errors import MessageError
 from p2pftl.core.events import Event
 from p2pftl.learning.interfaces import CachedBackbone, LocalTrainingResult, TrainingDiverged
 from p2pftl.twin.checkpoint import PeerCheckpoint
-from p2pftl.twin.transport.messages import Message, MessageHeader
+from p2pftl.twin.transport.messages import MessageHeader, PlainMessage
 
 TrainingOutcome = LocalTrainingResult | TrainingDiverged | None
 """Result of local training; None without training samples or privacy budget."""
@@ -67,14 +68,13 @@ class Received:
 
     Attributes:
         sender: participant at the other end of the link, whatever the header says
+        message: its content, or the reason why the driver could not open it
         sent_at: time of sending on the receiver's clock; the time of arrival if it is unknown
-        payload_hash: SHA-256 of the payload if the simulator knows it already
     """
 
     sender: str
-    message: Message
+    message: PlainMessage | MessageError
     sent_at: float
-    payload_hash: bytes | None = None
 
 
 @dataclass(frozen=True)
@@ -95,22 +95,18 @@ class Receipt:
 
 @dataclass(frozen=True)
 class Send:
-    """Request to send a signed message.
+    """Request to send a message, which the driver seals if its link is not trusted.
 
     Attributes:
         header: the true header; an attacker's `message` may carry another
         number: unique among the messages of the sender, also after a restart
-        size: bytes of head and payload, without signature and encryption
         patience: timeout in seconds, after which delivering the message is pointless
-        payload_hash: SHA-256 of the payload of `message`; None if that is encrypted
     """
 
     header: MessageHeader
-    message: Message
+    message: PlainMessage
     number: int
-    size: int
     patience: float = math.inf
-    payload_hash: bytes | None = None
 
 
 @dataclass(frozen=True)

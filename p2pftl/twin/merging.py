@@ -89,7 +89,7 @@ def find_merge_round(number: int, reply: ReceivedUpdate | None, settings: Protoc
     if reply is None or not settings.pace.lockstep:
         return number
     # The cloud's number comes from a message, so it may lie beyond the last round.
-    return max(number, min(reply.header.last_merged, settings.rounds - 1))
+    return max(number, min(reply.header.reached_round, settings.rounds - 1))
 
 
 def build_merged_event(

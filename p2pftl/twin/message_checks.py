@@ -25,7 +25,7 @@ def check_header_plausible(
     header = update.header
     _check_role(header)
     if header.sender == CLOUD:
-        if settings.pace.lockstep and header.last_merged > proofs.highest_claimed_round:
+        if settings.pace.lockstep and header.reached_round > proofs.highest_claimed_round:
             raise MessageError(
                 codes.INVALID_ROUND, "the cloud's reply names a round that no twin has reached"
             )

@@ -46,9 +46,6 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
-import numpy as np
-import numpy.typing as npt
-
 from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Ranges, Vector, scatter_ranges
@@ -58,7 +55,7 @@ from p2pftl.twin.absence import Role, RoundState
 from p2pftl.twin.interfaces import EdgeEnd, SharedModel, WeightedUpdate
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate, keep_latest_updates
-from p2pftl.twin.transport.messages import MAX_HEADER_NUMBER, MessageHeader, hash_payload
+from p2pftl.twin.transport.messages import MAX_HEADER_NUMBER, MessageHeader
 
 
 @dataclass(frozen=True)
@@ -125,7 +122,6 @@ def make_round_header_template(
     settings: ProtocolSettings,
     layout: str,
     ranges: Ranges,
-    payload: npt.NDArray[np.uint8],
     mass: float,
 ) -> MessageHeader:
     """Return the header that all messages of one round have in common.
@@ -164,7 +160,6 @@ def make_round_header_template(
         sent_at=float(t),
         reply_to=-1,
         device_status=device_status,
-        sha256=hash_payload(payload),
     )
 
 

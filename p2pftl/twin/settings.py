@@ -13,6 +13,7 @@ from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.client_sampling import ClientSampling
 from p2pftl.twin.interfaces import (
     Aggregator,
+    Bytes,
     Codec,
     ExchangeCodecs,
     Mixing,
@@ -87,6 +88,7 @@ class ProtocolSettings:
         can_stop_early: whether the run may end before `rounds`, when a score no longer improves
         unsampled_sleep: whether twins sleep while `sampling` does not need them; see
             `p2pftl.twin.absence`. A part of each round's sample then replaces the panel.
+        has_forged_headers: whether an attack changes the headers of messages
     """
 
     run: str
@@ -131,6 +133,21 @@ class ProtocolSettings:
     panel_sites: tuple[str, ...] = ()
     can_stop_early: bool = False
     unsampled_sleep: bool = False
+    has_forged_headers: bool = False
+
+    @property
+    def seals_messages(self) -> bool:
+        """Whether a simulation serialises and signs its messages, as a live node always does."""
+        return self.encrypt or self.has_forged_headers
+
+    def protect_payload(self, payload: Bytes) -> Bytes:
+        """Return the bytes to send: a copy, if a user's policy could change them in transit."""
+        return payload.copy() if self._has_own_policies else payload
+
+    @cached_property
+    def _has_own_policies(self) -> bool:
+        policies = filter(None, (self.aggregator, self.codec, self.exchange))
+        return not all(type(one).__module__.startswith("p2pftl.") for one in policies)
 
     def is_absent(self, twin: str, round: int) -> bool:
         """Return whether the scenario makes a twin sit out `round`."""

@@ -168,7 +168,7 @@ class Twin:
         self.retired = False
         self.message_layout = settings.get_message_layout(task.layout)
         self.mailbox = Mailbox(settings.message_constraints(name, task.layout))
-        self.endpoint = Endpoint(keys, settings, topology)
+        self.endpoint = Endpoint(keys.name, settings, topology)
         self.description = dict(description or {})
         self._build_exchange = exchange
         self.exchange = exchange(self)
@@ -422,8 +422,8 @@ class Twin:
         payload = NO_PAYLOAD
         if self.exchange.prepare_upload() and current.role.sends_model:
             vector = self.attack_hooks.forge_outgoing_model(self.shared_model.vector)
-            payload = self.settings.codecs["upload"].encode(vector)
-        header = self.build_header("upload", t, payload, 1.0)
+            payload = self.settings.protect_payload(self.settings.codecs["upload"].encode(vector))
+        header = self.build_header("upload", t, 1.0)
         closes = max(header.closes, header.sent_at)  # the partners' receipts may have come after it
         header = replace(
             header, receiver=CLOUD, closes=closes, reply_to=self.attendance.cloud_reply
@@ -642,7 +642,7 @@ class Twin:
             skipped = RoundState(
                 number, len(receivers), directed, closes=closes, cause=Cause.BEHIND
             )
-            header = self._build_header("update", t, skipped, NO_PAYLOAD, 0.0)
+            header = self._build_header("update", t, skipped, 0.0)
             header = replace(header, reply_to=self.attendance.current_cloud_reply)
             finished = find_peers_past_round(self.mailbox.waiting, number, t)
             for receiver in sorted({*receivers} - finished):
@@ -753,12 +753,10 @@ class Twin:
         """Return the ranges for a header, which must name some even if no parameter is shared."""
         return self.message_ranges or ((0, self.message_layout.size),)
 
-    def _build_header(
-        self, kind: str, t: float, about: RoundState, payload: Bytes, mass: float
-    ) -> MessageHeader:
+    def _build_header(self, kind: str, t: float, about: RoundState, mass: float) -> MessageHeader:
         layout = self.message_layout.digest
         draft = make_round_header_template(
-            kind, t, about, self.settings, layout, self._get_header_ranges(), payload, mass
+            kind, t, about, self.settings, layout, self._get_header_ranges(), mass
         )
         return replace(draft, sender=self.name, incarnation=self.incarnation)
 
@@ -775,7 +773,7 @@ class Twin:
         else:
             send = self.endpoint.send(header, payload, patience, carried)
             if self.current_round:  # an exchange may reply after the last round
-                self.current_round.bytes_sent += send.size
+                self.current_round.bytes_sent += send.message.size
             self.emit(send)
         return number
 
@@ -816,7 +814,7 @@ class Twin:
 
     def find_round_limit(self, number: int, *, in_step: bool) -> int:
         """Return the latest round to which the twin may safely skip from round `number`."""
-        proofs = self.endpoint.signer.proofs
+        proofs = self.endpoint.proofs
         twins = len(self.settings.everyone)
         limit = find_round_limit(proofs, twins, number, in_step=in_step)
         if self.exchange.needs_another_round:
@@ -851,9 +849,9 @@ class Twin:
         )
         self.shared_ranges = ranges
 
-    def build_header(self, kind: str, t: float, payload: Bytes, mass: float) -> MessageHeader:
+    def build_header(self, kind: str, t: float, mass: float) -> MessageHeader:
         """Build a message header for this round, leaving receiver and sequence number unset."""
-        return self._build_header(kind, t, self.get_round(), payload, mass)
+        return self._build_header(kind, t, self.get_round(), mass)
 
     def send_to(self, receiver: str, header: MessageHeader, payload: Bytes) -> int:
         """Send a message to a twin, and return the number that its receipt will have."""
@@ -869,7 +867,8 @@ class Twin:
         # Never a later round: the signature would prove that this twin has reached it.
         number = self.current_round.number if self.current_round else max(0, self.completed - 1)
         about = RoundState(number, 0, False, closes=t)
-        return self.send_to(receiver, self._build_header(kind, t, about, payload, 1.0), payload)
+        header = self._build_header(kind, t, about, 1.0)
+        return self.send_to(receiver, header, self.settings.protect_payload(payload))
 
     def send_update(
         self,
@@ -884,7 +883,8 @@ class Twin:
         Args:
             relayed: the weight in `payload` of each sender's last merged update, if it holds any
         """
-        header = self.build_header("update", t, payload, mass)
+        payload = self.settings.protect_payload(payload)
+        header = self.build_header("update", t, mass)
         header = replace(header, reply_to=self.attendance.current_cloud_reply)
         if self.attendance.is_alone:
             header = replace(header, degree=0)
@@ -991,7 +991,7 @@ class Twin:
             seq=self.seq,
             last_merged=self.last_merged,
             mailbox=self.mailbox.save_state(),
-            round_proofs=self.endpoint.signer.proofs.save_state(),
+            round_proofs=self.endpoint.proofs.leaders,
             exchange=self.exchange.save_state(),
             attack_hooks=self.attack_hooks.save_state(),
         )
@@ -1019,7 +1019,7 @@ class Twin:
         self.exchange.load_state(saved.exchange)
         self.attack_hooks.load_state(saved.attack_hooks)
         self.mailbox.restore_state(saved.mailbox)
-        self.endpoint.signer.proofs.restore_state(saved.round_proofs)
+        self.endpoint.proofs.leaders = saved.round_proofs
         started = saved.started_training
         self.started_training = started and replace(started, data=self.get_data())
 

@@ -8,7 +8,6 @@ import numpy.typing as npt
 from p2pftl.core.params import Vector
 from p2pftl.simulation.event_queue import MessageInTransit
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
-from p2pftl.twin.transport.messages import read_message_header
 from tests.fault_simulator.merges import MergeLog
 
 
@@ -44,7 +43,7 @@ def _list_masses(
         if envelope.envelope_id not in log.accepted:
             assert envelope.payload is not None
             expectation = log.twin.mailbox.expectation
-            header = read_message_header(envelope.head, envelope.payload.data, expectation)
+            header = envelope.head
             if not header.withheld:
                 codec = expectation.codecs[header.kind]
                 values = codec.decode(envelope.payload.data, expectation.layout.size).values

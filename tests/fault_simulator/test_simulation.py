@@ -29,9 +29,11 @@ from tests.fault_simulator.scenario import (
     FIRST_WAITING_SEED,
     LOSSY_HYBRID_SEEDS,
     ONE_WAY_SEEDS,
+    draw_scenario,
 )
 from tests.fault_simulator.simulate import check_seed
 from tests.support.cases import keep_fast, slow
+from tests.support.toys import seal_messages, simulate
 
 FOUND = {
     163: "a twin that was alone under a tree lost its model for the sweep at a checkpoint",
@@ -69,6 +71,16 @@ def test_fault_simulation_passes_on_regression_seeds(seed: int) -> None:
 @pytest.mark.slow
 def test_protocol_invariants_hold_in_each_family_under_faults(seeds: range) -> None:
     assert not [failure for seed in seeds if (failure := check_seed(seed))]
+
+
+@pytest.mark.parametrize(
+    "seed", keep_fast([*range(2000, 2012), FIRST_SECURE_SEED + 14], 2000, 2001)
+)
+def test_sealing_the_messages_changes_no_event(seed: int, tmp_path: Path) -> None:
+    run = draw_scenario(seed).toy
+    plain = simulate(run, tmp_path / "plain")
+    assert plain.events
+    assert simulate(seal_messages(run), tmp_path / "sealed").events == plain.events
 
 
 @pytest.mark.parametrize("offset", [14, slow(29), slow(33), slow(37)])

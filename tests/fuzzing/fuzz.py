@@ -26,14 +26,11 @@ from p2pftl.simulation.participant import SimulatedParticipant
 from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin import io
-from p2pftl.twin.security.encryption import Payload
-from p2pftl.twin.transport.messages import (
-    DISHONEST_CODES,
-    Message,
-    MessageHeader,
-    pack_message_header,
-)
+from p2pftl.twin.sealing import Sealer
+from p2pftl.twin.security.signing import sign_message
+from p2pftl.twin.transport.messages import DISHONEST_CODES, PlainMessage
 from p2pftl.twin.transport.round_proofs import pack_round_proofs
+from p2pftl.twin.transport.wire_format import Message, hash_payload, pack_message_header
 from tests.fault_simulator.scenario import draw_scenario
 from tests.fault_simulator.simulate import MemoryStore
 from tests.fault_simulator.task import GoalTask
@@ -87,22 +84,16 @@ class FuzzedRun:
     ) -> SimulatedParticipant:
         """Return a participant that counts bad messages and, as the attacker, sends them."""
         member: Any = SimulatedParticipant(peer, simulated_network, speed)
-        send, receive = peer.endpoint.send, peer.endpoint.receive
+        receive = peer.endpoint.receive
         transmit, pop = member._transmit, member.event_queue.pop
-        payloads: dict[int, Payload] = {}  # not encrypted, by message number
         arrived: Any = None
 
-        def note_payload(header: MessageHeader, payload: Payload, *more: Any) -> Any:
-            request = send(header, payload, *more)
-            payloads[request.number] = payload
-            return request
-
         def transmit_more(request: io.Send) -> Any:
-            receipt, payload = transmit(request), payloads.pop(request.number)
+            receipt = transmit(request)
             if receipt.delivered_at is not None:
                 true = member._envelopes[-1]
                 for _ in range(MESSAGES_PER_SEND[self.mode]):
-                    member._envelopes.insert(-1, self._spoil(peer, true, request.header, payload))
+                    member._envelopes.insert(-1, self._spoil(member.sealer, true, request.message))
             return receipt
 
         def note_arrival() -> Any:
@@ -118,12 +109,12 @@ class FuzzedRun:
 
         member.event_queue.pop, peer.endpoint.receive = note_arrival, count
         if peer.name == self.attacker:
-            peer.endpoint.send, member._transmit = note_payload, transmit_more
+            member._transmit = transmit_more
         built: SimulatedParticipant = member
         return built
 
     def _spoil(
-        self, attacker: Any, envelope: MessageInTransit, header: MessageHeader, payload: Payload
+        self, sealer: Sealer, envelope: MessageInTransit, plain: PlainMessage
     ) -> MessageInTransit:
         self.sent += 1
         if self.mode == "damaged":
@@ -131,28 +122,28 @@ class FuzzedRun:
             true = Message(envelope.head, envelope.payload, envelope.signature)
             message = damage_message(self.generator, true)
         else:
-            message = self._sign_bad_message(
-                attacker, replace(header, seq=2**20 + self.sent), payload
-            )
+            message = self._sign_bad_message(sealer, plain)
             if self.toy.settings.encrypt:
-                message = attacker.endpoint.signer.cipher.encrypt(message, envelope.receiver)
+                message = sealer.cipher.encrypt(message, envelope.receiver)
         return MessageInTransit(
             envelope.sender, envelope.receiver, envelope.arrival_times[:1], -self.sent,
             message.head, message.payload, signature=message.signature, sent_at=envelope.sent_at,
         )  # fmt: skip
 
-    def _sign_bad_message(self, attacker: Any, header: MessageHeader, payload: Payload) -> Message:
-        generator, signer = self.generator, attacker.endpoint.signer
+    def _sign_bad_message(self, sealer: Sealer, plain: PlainMessage) -> Message:
+        generator = self.generator
+        header, payload = replace(plain.header, seq=2**20 + self.sent), plain.payload
+        sha256 = hash_payload(payload)
         if self.mode == "forged":
             header, payload = draw_lie(generator, header, payload, self.toy.settings, NORM_LAYOUT)
-        head = pack_message_header(header, payload)
-        witnesses = pack_round_proofs(signer.proofs.find_supporting_proofs(self.attacker))
+            sha256 = generator.bytes(32) if generator.random() < 0.03 else hash_payload(payload)
+        head = pack_message_header(header, payload.nbytes, sha256)
+        witnesses = pack_round_proofs(plain.witnesses)
         if generator.random() < 0.1:
             witnesses = mutate_bytes(generator, witnesses)
         elif self.mode == "mutated":
             head = mutate_bytes(generator, head)
-        message: Message = signer.sign_packed_header(head, payload, max(header.round, 0), witnesses)
-        return message
+        return sign_message(sealer.keys, head, payload, max(header.round, 0), witnesses)
 
 
 def fuzz_seed(seed: int, mode: Mode) -> Counter[str]:
@@ -195,7 +186,7 @@ def fuzz_seed(seed: int, mode: Mode) -> Counter[str]:
 
 def _vary_toy(toy: Toy, generator: np.random.Generator) -> Toy:
     """Return the toy with variances, and now and then with what the simulator does not draw."""
-    settings = replace(toy.settings, encrypt=generator.random() < 0.3)
+    settings = replace(toy.settings, encrypt=generator.random() < 0.3, has_forged_headers=True)
     if generator.random() < 0.2:
         settings = replace(settings, mixing=Similarity())
     if isinstance(settings.pace, Synchronous) and generator.random() < 0.3:

@@ -12,14 +12,14 @@ from p2pftl.twin.interfaces import LIFECYCLES, DeviceStatus
 from p2pftl.twin.security.encryption import Payload
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.messages import (
+    FROM_CLOUD,
     HEADER_INTEGER_RANGES,
     MAX_HEADER_NUMBER,
     ROUND_KINDS,
     TREE_SUM_KINDS,
-    Message,
     MessageHeader,
-    hash_payload,
 )
+from p2pftl.twin.transport.wire_format import Message
 
 INTEGERS = (-(2**63), -2, -1, 0, 1, 2, 63, 1023, 10**9, 2**23 - 1, 2**31 - 1, 2**31, 2**40 - 1,
             2**63 - 1, 2**64 - 1)  # fmt: skip
@@ -28,7 +28,7 @@ VALUES = (0.0, -1.0, 1e-45, 6e4, 9e11, -9e11, 1e13, 3.4e38, -3.4e38, math.inf, m
 NUMBER_FIELDS = ("round", "round", "round", "incarnation", "seq", "samples", "degree",
                  "last_merged", "reply_to", "mass", "closes",
                  "sent_at")  # fmt: skip
-OTHER_FIELDS = ("kind", "sender", "receiver", "run", "codec", "layout", "sha256", "device_status")
+OTHER_FIELDS = ("kind", "sender", "receiver", "run", "codec", "layout", "device_status")
 
 
 def choose(generator: np.random.Generator, options: Sequence[Any]) -> Any:
@@ -73,9 +73,11 @@ def draw_lie(
     if header.withheld or generator.random() < 0.5:
         ranges = header.ranges if generator.random() < 0.6 else _draw_ranges(generator, layout.size)
         payload = _draw_payload(generator, settings, header.kind, ranges)
-        header = replace(header, ranges=ranges, sha256=hash_payload(payload))
+        header = replace(header, ranges=ranges)
     for _ in range(int(generator.integers(1, 3))):
         name = choose(generator, 3 * NUMBER_FIELDS + OTHER_FIELDS)
+        if header.kind in FROM_CLOUD:
+            name = {"degree": "counted_round", "last_merged": "reached_round"}.get(name, name)
         header = replace(header, **{name: _draw_field(generator, name, header, settings)})
     return header, payload
 
@@ -93,14 +95,13 @@ def _draw_field(
         near = (min(true + 1, 2**64 - 1), max(true - 1, -1), settings.rounds - 1, settings.rounds)
         allowed = HEADER_INTEGER_RANGES.get(name, range(1, 10**9 + 1))
         far = [number for number in INTEGERS if any_value or number in allowed]
-        return choose(generator, choose(generator, (far, near)))
+        number = choose(generator, choose(generator, (far, near)))
+        return min(number, 2**64 - 2) if name == "counted_round" else number  # it is sent plus 1
     if name == "device_status":
         fingerprint = (choose(generator, (0.0, 1e6, -1e6, math.nan)),) * choose(generator, (0, 6))
         return DeviceStatus(
             fingerprint, choose(generator, FLOATS[:7]), choose(generator, LIFECYCLES)
         )
-    if name == "sha256":
-        return generator.bytes(32)
     known = (*ROUND_KINDS, *TREE_SUM_KINDS) if name == "kind" else sorted(settings.peers)
     return choose(generator, (*known, "", "\x1b[2J"))
 

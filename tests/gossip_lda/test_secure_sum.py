@@ -34,7 +34,6 @@ from p2pftl.twin.secure_aggregation.masking import Roster, decode_total
 from p2pftl.twin.secure_aggregation.wire import SILENT
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
-from p2pftl.twin.transport.messages import read_message_header
 from p2pftl.twin.twin import Twin
 from tests.support.cases import keep_fast, slow
 from tests.support.policies.lda_sites import (
@@ -181,9 +180,7 @@ def test_dp_lda_message_metadata_is_independent_of_patient_data(kind: str, tmp_p
         seen: list[object] = []
         for message in (m for m in wire.messages if m.sender == "ct-02"):
             assert message.payload is not None
-            expectation = run(message.receiver).mailbox.expectation
-            header = read_message_header(message.head, message.payload.data, expectation)
-            seen.append(replace(header, sha256=b""))
+            seen.append(header := message.head)
             if header.kind == "record":
                 for record in run(message.receiver).exchange.store.parse_bundle(message.payload):
                     assert record.key[1] != CALIBRATION or not record.values[BASIS_VALUES:].any()

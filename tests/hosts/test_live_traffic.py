@@ -19,7 +19,7 @@ from p2pftl.hospital.membership.federation_file import read_federation
 from p2pftl.hospital.network.spool import MessageId
 from p2pftl.twin.security.encryption import MessageCipher
 from p2pftl.twin.security.key_files import KeyFolder
-from p2pftl.twin.transport.messages import Message
+from p2pftl.twin.transport.wire_format import Message
 from tests.support import canaries
 from tests.support.hosts.hospitals import PORT, Hospital, add_three, federate, wait_until
 from tests.support.hosts.namespaces import ROOT, Network

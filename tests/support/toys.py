@@ -4,7 +4,7 @@ import math
 import os
 import signal
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -516,6 +516,11 @@ def make_outcome(events: list[Event], scheduler: Scheduler) -> Outcome:
         scheduler.degraded,
         {name: swarm.best_vector(name) for name in living},
     )
+
+
+def seal_messages(run: Toy) -> Toy:
+    """Return the run with messages that are serialised and signed, but not encrypted."""
+    return replace(run, settings=replace(run.settings, has_forged_headers=True))
 
 
 class Wire(LocalExecutor):

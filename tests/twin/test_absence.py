@@ -31,7 +31,6 @@ from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from tests.support.cases import cross, slow
 from tests.support.history import check_history
-from tests.support.hospital.nodes import read_header
 from tests.support.toys import Outcome, Pull, Toy, Wire, conduct, simulate, toy
 
 ROUNDS = 12
@@ -392,7 +391,7 @@ def test_robust_cloud_leaves_twins_their_newer_models_only_if_gossip_is_robust(
 ) -> None:
     wire = Wire()
     conduct(build_lossy_robust_run("hybrid", 1, aggregator=rule), wire, tmp_path)
-    headers = [read_header(message.head) for message in wire.messages]
+    headers = [vars(message.head) for message in wire.messages]
     replies = [one for one in headers if one["kind"] == "answer" and one["reply_to"] >= 0]
     assert all(reply["ranges"] for reply in replies) == isinstance(rule, WeightedMean)
 

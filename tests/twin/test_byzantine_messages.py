@@ -24,13 +24,14 @@ from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, Ring
 from p2pftl.twin.endpoint import Endpoint
 from p2pftl.twin.interfaces import DecodedPayload
-from p2pftl.twin.security.signing import MessageSigner
+from p2pftl.twin.sealing import Sealer
 from p2pftl.twin.settings import CloudSettings
-from p2pftl.twin.transport.messages import DISHONEST_CODES, Message, MessageHeader, hash_payload
+from p2pftl.twin.transport.messages import DISHONEST_CODES, MessageHeader
 from p2pftl.twin.transport.value_checks import check_variances, clip_variances
+from p2pftl.twin.transport.wire_format import Message
 from tests.fuzzing.fuzz import NORM_LAYOUT, NormTask
 from tests.support.cases import cross, slow
-from tests.support.toys import Outcome, Toy, make_faulty_run, simulate, toy
+from tests.support.toys import Outcome, Toy, make_faulty_run, seal_messages, simulate, toy
 
 ATTACKER, HONEST = "ct-04", ("ct-01", "ct-02", "ct-03")
 WITH_CLOUD = CloudSettings(1, 5.0, 2.0)
@@ -48,11 +49,10 @@ def simulate_with_attacker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> P
             changes = forge(header) if self.name in (attackers or [ATTACKER]) else {}
             if "values" in changes:
                 payload = Dense().encode(np.full(NORM_LAYOUT.size, changes.pop("values")))
-                header = replace(header, sha256=hash_payload(payload))
             return send(self, header, payload, *more[:1], forged=replace(header, **changes))
 
         monkeypatch.setattr(Endpoint, "send", send_forge)
-        return simulate(run, tmp_path)
+        return simulate(seal_messages(run), tmp_path)
 
     return act
 
@@ -72,6 +72,18 @@ def list_accusations(outcome: Outcome) -> set[tuple[str, str]]:
     return {(one.sender, one.code) for one in refusals if one.code in DISHONEST_CODES}
 
 
+def test_own_codec_may_reuse_the_array_that_it_has_sent(tmp_path: Path) -> None:
+    class Reusing(Dense):
+        buffer = np.zeros(NORM_LAYOUT.size, np.float32)
+
+        def encode(self, vector):
+            self.buffer[:] = vector
+            return self.buffer.view(np.uint8)
+
+    expected = simulate(four(), tmp_path / "dense").vectors
+    np.testing.assert_equal(simulate(four(codec=Reusing()), tmp_path / "own").vectors, expected)
+
+
 @pytest.mark.quick_cases(10)
 @pytest.mark.parametrize(
     ("kind", "changes", "code"),
@@ -89,7 +101,7 @@ def list_accusations(outcome: Outcome) -> set[tuple[str, str]]:
         ("upload", {"kind": "update"}, "E421"),
         ("upload", {"round": 3}, "E423"),
         ("upload", {"values": -1.0}, "E424"),
-        ("answer", {"last_merged": 7}, "E423"),
+        ("answer", {"reached_round": 7}, "E423"),
         ("answer", {"kind": "update"}, "E421"),
     ],
 )
@@ -123,19 +135,19 @@ def test_impersonation_rejection_names_signer_and_claimed_sender(
 def test_signature_copied_from_a_twin_of_the_same_process_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sign = MessageSigner.sign
+    sign = Sealer.seal
     overheard: list[Message] = []
 
-    def sign_or_copy(self: MessageSigner, header: MessageHeader, payload: Any) -> Message:
-        message = sign(self, header, payload)
+    def sign_or_copy(self: Sealer, *arguments: Any) -> Message:
+        message = sign(self, *arguments)
         if self.keys.name != ATTACKER:
             overheard.append(message)
             return message
         # Both the header and the signature are genuine, but they do not belong together.
         return replace(message, signature=overheard[0].signature)
 
-    monkeypatch.setattr(MessageSigner, "sign", sign_or_copy)
-    outcome = simulate(four(), tmp_path)
+    monkeypatch.setattr(Sealer, "seal", sign_or_copy)
+    outcome = simulate(seal_messages(four()), tmp_path)
     assert {one.code for one in outcome.of(events.MessageRefused)} - {"E409"} == {"E419"}
     assert {one.sender for one in outcome.of(events.MessageReceived)} == set(HONEST)
 
@@ -156,13 +168,35 @@ def test_forged_timestamps_are_treated_as_clock_skew_and_leave_models_unchanged(
 
 
 def test_plaintext_message_is_rejected_when_encryption_is_enabled() -> None:
-    run = four()
+    run = seal_messages(four())
     sender = run.simulate("ct-03")
     sender.start_peer(0.0)
     sender.advance(1e9)  # training has begun
     receiver = replace(run, settings=replace(run.settings, encrypt=True)).simulate("ct-01")
     receiver.enqueue_message(sender.advance(1e9).envelopes[0])
     assert [getattr(event, "code", "") for event in receiver.advance(1e9).events] == ["E411"]
+
+
+@pytest.mark.parametrize("seals_first", [False, True])
+def test_run_can_be_resumed_where_messages_are_sealed_otherwise(seals_first: bool) -> None:
+    plain = four()
+    encrypted = replace(plain, settings=replace(plain.settings, encrypt=True))
+    before, after = (encrypted, plain) if seals_first else (plain, encrypted)
+    sender = before.simulate("ct-03")
+    sender.start_peer(0.0)
+    sender.advance(1e9)  # training has begun
+    to_first = sender.advance(1e9).envelopes[0]
+    relay = after.simulate("ct-01")
+    relay.start_peer(0.0)
+    relay.enqueue_message(to_first)
+    while not relay.twin.mailbox.waiting:
+        relay.advance(to_first.arrival_times[0] + 1e-9)
+    header = replace(relay.twin.build_header("update", 1.0, 1.0), receiver="ct-02", round=1)
+    send = relay.twin.endpoint.send(header, to_first.payload[: 4 * NORM_LAYOUT.size] * 0)
+    receiver = after.simulate("ct-02")
+    receiver.enqueue_message(relay._fill_envelope(send, (2.0,)))
+    assert [type(event) for event in receiver.advance(1e9).events] == [events.MessageReceived]
+    assert {proof.signer for proof in receiver.twin.endpoint.proofs.leaders} == {"ct-01", "ct-03"}
 
 
 def test_update_from_non_neighbour_is_rejected() -> None:

@@ -454,7 +454,7 @@ def test_cloud_rejects_duplicate_and_corrupt_uploads() -> None:
     run = cloudy()
     cloud, parcel = run.simulate(CLOUD), upload(run)
     broken = MessageInTransit(
-        parcel.sender, CLOUD, parcel.arrival_times, 99, parcel.head[:-1], parcel.payload
+        parcel.sender, CLOUD, parcel.arrival_times, 99, b"damaged", parcel.payload
     )
     for sent in (parcel, parcel, broken):
         cloud.enqueue_message(sent)

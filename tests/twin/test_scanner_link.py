@@ -33,10 +33,10 @@ from p2pftl.twin.checkpoint import LinkState
 from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd
 from p2pftl.twin.scanner_link import SimulatedScannerLink
 from p2pftl.twin.settings import CloudSettings
-from p2pftl.twin.transport.messages import MESSAGE_PREFIX, MessageHeader
+from p2pftl.twin.transport.wire_format import MESSAGE_PREFIX, WIRE_TYPES
 from tests.support.cases import cross, slow
 from tests.support.history import check_history
-from tests.support.toys import Grey, Outcome, Pull, Ward, simulate, toy
+from tests.support.toys import Grey, Outcome, Pull, Ward, seal_messages, simulate, toy
 from tests.support.twin.scanner_runs import BROKEN, FOUR, UPGRADED, make_scanner_run, ward
 
 PACES = pytest.mark.parametrize(
@@ -613,7 +613,7 @@ def test_messages_expose_only_four_scanner_status_fields(tmp_path: Path) -> None
         Scheduler(
             run.simulated_network,
             swarm,
-            swarm.start_participants(run, [run.names], CheckpointStore(tmp_path)),
+            swarm.start_participants(seal_messages(run), [run.names], CheckpointStore(tmp_path)),
         )
     )
     assert len(swarm.heads) > 80
@@ -632,7 +632,7 @@ def test_messages_expose_only_four_scanner_status_fields(tmp_path: Path) -> None
     seen = set()
     for _, head, payload in swarm.heads:
         body = msgpack.unpackb(head[MESSAGE_PREFIX.size :])
-        assert set(body) == set(MessageHeader.__dataclass_fields__)
+        assert set(body) == set(WIRE_TYPES)
         marks, quality, lifecycle, kernel = body["device_status"]
         assert len(marks) == 6
         seen.add((quality, lifecycle, kernel))

@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import msgpack
 import numpy as np
 import numpy.typing as npt
 import pytest
@@ -37,7 +36,6 @@ from p2pftl.topology.graph import Topology
 from p2pftl.topology.incidents import CutLink, Join, Outage, Partition, SlowLink, SlowScanner
 from p2pftl.topology.links import Link
 from p2pftl.twin.settings import CloudSettings
-from p2pftl.twin.transport.messages import MESSAGE_PREFIX
 from tests.support.cases import cross, keep_fast, slow
 from tests.support.history import check_history
 from tests.support.toys import (
@@ -400,7 +398,7 @@ class Tapped(LocalExecutor):
     def _deliver(self, turn: int) -> MessageDelivered:
         parcel = self._in_flight[turn]
         assert parcel.payload is not None
-        said = msgpack.unpackb(parcel.head[MESSAGE_PREFIX.size :])
+        said = vars(parcel.head)
         if said["mass"]:  # the header for a skipped round has neither mass nor values
             values = Dense().decode(parcel.payload.data, LAYOUT.size).values.astype(np.float64)
             self.messages[parcel.sender, parcel.receiver, said["round"]] = (

@@ -16,6 +16,7 @@ IDENTITY_FILES = (Path("identity.json"), Path("code/identity.json"))
 DIGESTED_CONSTANTS: Mapping[str, _Content] = {"PredictionsRecorded": {"probabilities": b""}}
 """Removed fields that still count in a run's digest, so that stored digests stay comparable."""
 _UNNUMBERED_CARDS = ("0.1.", "0.2.", "0.3.", "0.4.")
+_PROOF_13 = struct.Struct(">Q32s64s")  # round, digest and signature, before the name
 
 
 def _convert_event_0(fields: _Content, kind: str) -> _Content:
@@ -43,6 +44,26 @@ def _convert_identity_0(record: _Content) -> _Content:
     return {"fingerprints": {}, "modules": []} | record | {"python": "3.14", "inputs": {}}
 
 
+def _convert_state_13(fields: _Content, kind: str, types: Mapping[str, Any]) -> _Content:
+    """Unpack the proofs of rounds, and give each field of a header one meaning.
+
+    Messages in transit stay sealed, and are opened when they arrive.
+    """
+    if kind == "MessageInTransit":
+        del fields["cached_hash"]
+    elif kind == "MessageHeader":
+        del fields["sha256"]
+        if fields["kind"] in ("answer", "roster", "aborted"):
+            rounds = {"counted_round": fields["degree"] - 1, "reached_round": fields["last_merged"]}
+            fields |= rounds | {"degree": 0, "last_merged": -1}
+    elif kind in ("TwinCheckpoint", "CloudCheckpoint"):
+        fields["round_proofs"] = [
+            types["RoundProof"](proof[_PROOF_13.size :].decode(), *_PROOF_13.unpack_from(proof))
+            for proof in fields["round_proofs"]
+        ]
+    return fields
+
+
 def find_card_number(card: Mapping[str, Any]) -> int:
     """Return the format of a model card. Those up to version 0.4 state 1, but lack needed keys."""
     return 0 if str(card.get("version")).startswith(_UNNUMBERED_CARDS) else find_number(card)
@@ -68,9 +89,11 @@ AUDIT = StoredFormat("privacy audit", [keep_content])
 PUBLIC_CHECK = StoredFormat("check of the public model", [keep_content])
 CHECKPOINT = StoredFormat(
     "saved state",
+    [_convert_state_13],
     oldest=13,
     older_fix="continue with the release that wrote it, or delete the folder state to begin again",
 )
+"""Its steps convert the fields of one dataclass, given its name and all types by name."""
 MODEL_CARD = StoredFormat("model file", oldest=1)
 COMPARISON = StoredFormat("comparison", [keep_content])
 CHARTS = StoredFormat("file of the charts", [lambda charts: {"charts": charts}])

@@ -71,7 +71,7 @@ def unpack_state(
         CheckpointError: E502 if it is damaged, E505 if it has another schema
     """
     data = memoryview(data)
-    check_state_file(data)
+    schema = check_state_file(data)
     size = STATE_PREFIX.unpack_from(data)[3]
     body = data[STATE_PREFIX.size :]
     known: dict[str, type | None] = dict.fromkeys(raw) | {cls.__name__: cls for cls in types}
@@ -80,7 +80,7 @@ def unpack_state(
         if keys is not None:
             entries = msgpack.unpackb(head)  # leaves each dataclass packed
             head = msgpack.packb({key: entries[key] for key in keys})
-        return _unpack(head, _ArrayReader(body[size:]), known)
+        return _unpack(head, _ArrayReader(body[size:]), known, schema)
     except (KeyError, TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
         raise CheckpointError(
             codes.INCOMPATIBLE_VERSION,
@@ -89,8 +89,8 @@ def unpack_state(
         ) from error
 
 
-def check_state_file(data: memoryview) -> None:
-    """Check the checksum and the schema of a state file.
+def check_state_file(data: memoryview) -> int:
+    """Check the checksum and the schema of a state file, and return the schema.
 
     Raises:
         CheckpointError: E502 if it is damaged, E505 if it has another schema
@@ -102,7 +102,7 @@ def check_state_file(data: memoryview) -> None:
             prefix_without_crc, data[STATE_PREFIX.size :]
         ):
             CHECKPOINT.check(find_state_number(schema, bytes(data[STATE_PREFIX.size :][:size])))
-            return
+            return int(schema)
     raise CheckpointError(
         codes.DAMAGED_STATE, "a saved state is damaged", fix="run the scenario again"
     )
@@ -154,10 +154,10 @@ def _encode(value: Any, arrays: _ArrayWriter) -> Any:
 
 
 def _unpack(
-    head: bytes | memoryview, arrays: _ArrayReader, types: Mapping[str, type | None]
+    head: bytes | memoryview, arrays: _ArrayReader, types: Mapping[str, type | None], schema: int
 ) -> Any:
     def decode_extension_type(code: int, packed: bytes) -> Any:
-        content = _unpack(packed, arrays, types)
+        content = _unpack(packed, arrays, types, schema)
         match code:
             case _ExtensionCode.TUPLE:
                 return tuple(content)
@@ -170,6 +170,7 @@ def _unpack(
             case _ExtensionCode.DATACLASS:
                 name, values = content
                 kind = types[name]
+                values = CHECKPOINT.convert(values, schema, "", name, types)
                 return kind(**values) if kind else (name, values)
         raise ValueError(f"unknown msgpack extension code {code}")
 

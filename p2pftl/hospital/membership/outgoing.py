@@ -20,7 +20,7 @@ HEADER_VALUES = {
         "run", "kind", "sender", "receiver", "codec", "layout", "ranges", "sha256",
     ),
 }  # fmt: skip
-"""Descriptions of the fields of `MessageHeader`."""
+"""Descriptions of the keys of a message's header."""
 STATUS_VALUES = {
     "the number of training images": ("train",),
     "progress and restarts": (

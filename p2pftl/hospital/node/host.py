@@ -44,12 +44,13 @@ from p2pftl.simulation.worker import ModelQuery, convert_error, query_twin_model
 from p2pftl.twin import io
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.messaging import make_message_number
+from p2pftl.twin.sealing import Sealer
 from p2pftl.twin.secure_aggregation.masking import Roster
 from p2pftl.twin.secure_aggregation.tree import TreeSum
 from p2pftl.twin.security.keys import KeyRing
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox
-from p2pftl.twin.transport.messages import Message
+from p2pftl.twin.transport.wire_format import Message
 from p2pftl.twin.twin import Twin
 
 MAX_WAITING_UPDATES = 8  # per sender
@@ -122,6 +123,7 @@ class Host:
     def build_participant(self, factory: Callable[[str], Any], folder: Path) -> None:
         """Load the data and build the twin or the cloud, which keeps its files in `folder`."""
         self.peer: Twin | Cloud = factory(self.name)
+        self._sealer = Sealer(self.peer.keys, self.peer.settings, self.peer.mailbox.expectation)
         self._outbox = folder / OUTBOX_FOLDER
         self._record = AppendLog(folder / SENT_FOLDER / f"messages-{self.name}.jsonl")
         self._store = CheckpointStore(folder / STATE_FOLDER, 1, folder / PRIVACY_FOLDER, True)
@@ -314,9 +316,11 @@ class Host:
         """
         if isinstance(first, InboxMessage):
             try:
-                first = io.Received(first.message.sender, _read_message(first.file), first.at)
+                sealed = _read_message(first.file)
             except FileNotFoundError:  # a newer message has displaced it
                 return HostOutputs(held=self._step.held, completed=self.peer.completed)
+            sender = first.message.sender
+            first = io.Received(sender, self._sealer.open(sealed, sender), first.at)
         elif isinstance(first, io.TrainingEnded):
             first = io.TrainingEnded(self._outcome)
             self._outcome = None
@@ -358,7 +362,7 @@ class Host:
             (h.sender, make_message_number(h.incarnation, h.seq)) for h in headers
         )
         if isinstance(peer, Twin) and peer.settings.pace.lockstep and not peer.current_round:
-            step.is_behind = peer.endpoint.signer.proofs.highest_claimed_round >= peer.completed
+            step.is_behind = peer.endpoint.proofs.highest_claimed_round >= peer.completed
         step.completed = peer.completed
         if self._batch_sum:
             state = self._batch_sum.contributor.state
@@ -462,8 +466,9 @@ class Host:
     def _queue_message(self, send: io.Send, step: HostOutputs, reachable: Set[str]) -> io.Receipt:
         """Queue an outgoing message, even if its receiver is offline and must catch up later."""
         header = send.header
-        head = send.message.head
-        payload = send.message.payload.data
+        sealed = self._sealer.seal(send.message, header.receiver)
+        head = sealed.head
+        payload = sealed.payload.data
         message = MessageId(
             header.receiver, self.name, send.number, max(header.round, self.peer.completed)
         )
@@ -480,10 +485,11 @@ class Host:
         write = partial(write_atomically, self._outbox / str(message), pieces, mode=PRIVATE)
         # Write the audit log entry first, so that no message leaves without a record.
         self._writes += (self._record.flush, write)
+        size = send.message.size
         arrives = header.sent_at if header.receiver in reachable else None
         sent = events.MessageSent(
             t=header.sent_at, twin=self.name, to=header.receiver, round=header.round,
-            bytes=send.size, arrives=arrives, lost="receiver down" if arrives is None else "",
+            bytes=size, arrives=arrives, lost="receiver down" if arrives is None else "",
         )  # fmt: skip
         step.events.append(sent)
         step.sent.append(message)

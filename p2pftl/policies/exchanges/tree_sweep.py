@@ -647,7 +647,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         ranges = self._find_ranges(number)
         payload = tree.pack_payload(wave, flags, partial_mean)
         draft = make_round_header_template(
-            kind, self._now, about, twin.settings, twin.task.layout.digest, ranges, payload, 1
+            kind, self._now, about, twin.settings, twin.task.layout.digest, ranges, 1
         )
         header = replace(draft, sender=twin.name, incarnation=twin.incarnation)
         self._unconfirmed[twin.send_to(name, header, payload)] = name, message, tries

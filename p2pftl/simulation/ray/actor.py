@@ -486,7 +486,7 @@ class WorkerActor:
                 self._note_received(envelope)
             elif number != NO_ACTOR:
                 self._outbox.outgoing.append((number, envelope))
-        headers = tuple(replace(envelope, head=b"", payload=None) for envelope in step.envelopes)
+        headers = tuple(envelope.drop_content() for envelope in step.envelopes)
         self._outbox.steps.append(ActorStep(replace(step, envelopes=headers), numbers))
 
     def _note_received(self, envelope: MessageInTransit) -> None:

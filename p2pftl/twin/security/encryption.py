@@ -21,7 +21,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.twin.security.keys import KEY_BYTES, ParticipantKeys, PublicKeys
 from p2pftl.twin.transport.buffer_pool import BufferPool
-from p2pftl.twin.transport.messages import Message
+from p2pftl.twin.transport.wire_format import Message
 
 Payload = npt.NDArray[np.uint8]
 

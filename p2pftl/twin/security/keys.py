@@ -7,6 +7,7 @@ appear in no event, report or digest.
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
@@ -17,12 +18,6 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 KEY_BYTES = 32
 SIGNATURE_BYTES = 64
 RUN_NONCE_BYTES = 16
-_MAX_OWN_SIGNATURES = 20_000  # about 8 MB, and more than 1,000 twins have in transit
-_own_signatures: set[tuple[bytes, bytes, bytes]] = set()
-"""Public key, content and signature of what this process has signed, and need not verify.
-
-The key is derived from the private key that signed, so each entry is a valid signature.
-"""
 
 
 @dataclass(frozen=True)
@@ -81,10 +76,9 @@ class KeyRing:
         return len({self.get_site(name) for name in names if name in self.public})
 
 
+@lru_cache(maxsize=8192)  # all twins of a process check the same records
 def is_valid_signature(key: bytes, content: bytes, signature: bytes) -> bool:
     """Return whether the owner of a public Ed25519 key made `signature` for `content`."""
-    if (key, content, signature) in _own_signatures:
-        return True
     try:
         Ed25519PublicKey.from_public_bytes(key).verify(signature, content)
     except InvalidSignature:
@@ -108,12 +102,7 @@ class ParticipantKeys:
 
     def sign(self, content: bytes) -> bytes:
         """Return this participant's signature of `content` in this run, 64 bytes."""
-        signed = self.ring.run_nonce + content
-        signature = self._signing.sign(signed)
-        if len(_own_signatures) >= _MAX_OWN_SIGNATURES:
-            _own_signatures.clear()
-        _own_signatures.add((self._signing.public_key().public_bytes_raw(), signed, signature))
-        return signature
+        return self._signing.sign(self.ring.run_nonce + content)
 
     def is_signed_by(self, peer: str, content: bytes, signature: bytes) -> bool:
         """Return whether `peer` made `signature` for `content` in this run."""

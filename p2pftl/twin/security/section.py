@@ -21,9 +21,8 @@ class SecuritySection:
 
     def describe(self) -> str:
         """Return a one-line description of the signing and encryption settings."""
-        encryption = {
-            "auto": "encrypted only on a cluster",
-            "on": "encrypted",
-            "off": "not encrypted",
-        }
-        return f"messages signed, {encryption[self.encrypt]}"
+        return {
+            "auto": "messages signed and encrypted only on a cluster",
+            "on": "messages signed and encrypted",
+            "off": "messages not encrypted",
+        }[self.encrypt]

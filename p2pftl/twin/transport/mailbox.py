@@ -12,7 +12,8 @@ from p2pftl.twin.interfaces import DecodedPayload
 from p2pftl.twin.transport.messages import (
     MessageConstraints,
     MessageHeader,
-    read_message_header,
+    PlainMessage,
+    check_header,
 )
 from p2pftl.twin.transport.value_checks import check_magnitudes, check_variances
 
@@ -90,26 +91,21 @@ class Mailbox:
     waiting: list[ReceivedUpdate] = field(default_factory=list)
 
     def validate_and_decode(
-        self,
-        head: bytes,
-        payload: memoryview,
-        arrived_at: float,
-        payload_hash: bytes | None = None,
-        signer: str | None = None,
+        self, message: PlainMessage, sender: str, arrived_at: float
     ) -> ReceivedUpdate:
         """Validate and decode a message, mark it as seen, and return its update.
 
         Args:
-            arrived_at: virtual seconds
-            payload_hash: SHA-256 of the payload if the simulator knows it already
-            signer: participant whose signature the message has, None if that was not checked
+            sender: the participant that has really sent it
+            arrived_at: seconds on the receiver's clock
 
         Raises:
-            MessageError: see `read_message_header`; also E407 duplicate, E408 old incarnation, E414
+            MessageError: see `check_header`; also E407 duplicate, E408 old incarnation, E414
                 payload does not fit the codec, E415 value not finite, E416 huge value, E424
                 negative variance
         """
-        header = read_message_header(head, payload, self.expectation, payload_hash, signer)
+        check_header(message, sender, self.expectation)
+        header = message.header
         known = self.incarnations.get(header.sender, 0)
         if header.incarnation < known:
             raise MessageError(
@@ -124,7 +120,7 @@ class Mailbox:
             decoded = EMPTY_DECODED_PAYLOAD
         else:
             codec = self.expectation.codecs[header.kind]
-            decoded = codec.decode(payload, count_elements(header.ranges))
+            decoded = codec.decode(message.payload.data, count_elements(header.ranges))
         check_magnitudes(decoded.values)
         if header.kind != "answer":  # a cloud may extrapolate, and its twins clip the result
             check_variances(decoded, self.expectation.layout, header.ranges)

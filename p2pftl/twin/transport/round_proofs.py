@@ -8,6 +8,9 @@ signed that round or a later one.
 For example, with one witness, A is in round 2 and holds B's signature for round 5 and C's for round
 900. The confirmed round is 5. As long as there are at most `witnesses` attackers, an honest twin
 has reached the confirmed round.
+
+A simulation that does not seal its messages has nobody who could forge a proof, and so passes them
+on without signatures.
 """
 
 import struct
@@ -27,12 +30,12 @@ class RoundProof:
 
     Attributes:
         digest: SHA-256 of the message's header and witnesses
-        signature: Ed25519 signature of `signed_bytes`
+        signature: Ed25519 signature of `signed_bytes`; empty if the message was not sealed
     """
 
     signer: str
     round: int
-    digest: bytes
+    digest: bytes = b""
     signature: bytes = b""
 
     @property
@@ -41,7 +44,7 @@ class RoundProof:
         return b"p2pftl message" + self.round.to_bytes(8, "big") + self.digest
 
     def to_bytes(self) -> bytes:
-        """Serialise the signed round number for sending or saving."""
+        """Serialise the signed round number for sending."""
         return _PROOF.pack(self.round, self.digest, self.signature) + self.signer.encode()
 
     @classmethod
@@ -117,14 +120,6 @@ class RoundProofs:
             ranked = sorted([*others, proof], key=lambda known: -known.round)
             self.leaders = ranked[: self.witnesses + 1]
 
-    def find_supporting_proofs(self, name: str) -> list[RoundProof]:
+    def find_supporting_proofs(self, name: str) -> tuple[RoundProof, ...]:
         """Return the highest signed round numbers from twins other than `name`."""
-        return [known for known in self.leaders if known.signer != name][: self.witnesses]
-
-    def save_state(self) -> list[bytes]:
-        """Serialise the signed round numbers for a checkpoint."""
-        return [proof.to_bytes() for proof in self.leaders]
-
-    def restore_state(self, saved: list[bytes]) -> None:
-        """Restore the signed round numbers from a checkpoint."""
-        self.leaders = [RoundProof.from_bytes(packed) for packed in saved]
+        return tuple(known for known in self.leaders if known.signer != name)[: self.witnesses]

@@ -14,7 +14,8 @@ from p2pftl.hospital.membership import outgoing
 from p2pftl.hospital.network.status import Scores, SiteStatus, TwinStatus
 from p2pftl.policies.codecs import Dense
 from p2pftl.twin.interfaces import DeviceStatus
-from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader
+from p2pftl.twin.transport.messages import ROUND_KINDS
+from p2pftl.twin.transport.wire_format import WIRE_TYPES
 from tests.support.cases import slow
 from tests.support.hospital.consent_steps import agree, forge, make, read_consent
 from tests.support.hospital.nodes import SCENARIO, federate, read_error
@@ -146,7 +147,7 @@ def test_every_outgoing_field_has_description_for_consent_screen() -> None:
     def collect(*tables: Any) -> set[str]:
         return {name for table in tables for names in table.values() for name in names}
 
-    header = {item.name for record in (MessageHeader, DeviceStatus) for item in fields(record)}
+    header = {*WIRE_TYPES, *(item.name for item in fields(DeviceStatus))}
     in_header = collect(outgoing.HEADER_VALUES, outgoing.SCANNER_VALUES)
     assert header ^ in_header == {"device_status", "scanner"}
     status = {*SiteStatus.model_fields, *TwinStatus.model_fields}

@@ -16,7 +16,7 @@ from p2pftl.scanner.state.device_state import DeviceState, ValueRecord
 from p2pftl.scanner.state.text_view import load_twin_log
 from p2pftl.twin.interfaces import DeviceStatus
 from p2pftl.twin.quarantine import ScannerStatus, describe_scanner
-from p2pftl.twin.transport.messages import read_message_header
+from p2pftl.twin.transport.wire_format import read_message_header
 from tests.support.hospital.pacs_studies import ANSWERS, TWIN, list_files, make_series, open_bench
 from tests.support.scanner.ct_headers import event, report
 from tests.support.scanner.phantom_files import at, phantom

@@ -77,7 +77,7 @@ def test_impersonation_attack_puts_victim_name_in_message_headers(tmp_path: Path
     conduct(make_run(Impersonation("ct-02")), wire, tmp_path)
     heads = [message.head for message in wire.messages if message.sender == ATTACKER]
     assert len(heads) == 3
-    assert all(b"ct-02" in head and b"ct-01" not in head for head in heads)
+    assert all(head.sender == "ct-02" for head in heads)
 
 
 def test_attack_returning_wrong_model_shape_raises(tmp_path: Path) -> None:

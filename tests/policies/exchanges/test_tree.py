@@ -26,6 +26,7 @@ from p2pftl.twin.absence import RoundState
 from p2pftl.twin.cloud_interfaces import Upload
 from p2pftl.twin.messaging import make_round_header_template
 from p2pftl.twin.settings import CloudSettings
+from p2pftl.twin.transport.messages import PlainMessage
 from p2pftl.twin.twin import Twin
 from tests.support.cases import keep_fast, slow
 from tests.support.history import check_history
@@ -285,9 +286,9 @@ def test_tree_aggregation_rejects_invalid_messages(
     payload = payload[: len(payload) - said["cut"]]
     about = RoundState(0, 0, False, training_samples=said["samples"])
     draft = make_round_header_template(
-        said["kind"], 0.0, about, run.settings, LAYOUT.digest, said["ranges"], payload, 1
+        said["kind"], 0.0, about, run.settings, LAYOUT.digest, said["ranges"], 1
     )
     header = replace(draft, sender=sender.name, incarnation=1, receiver="ct-01")
-    message = sender.endpoint.signer.sign(header, payload)  # an attacker ignores the topology
+    message = PlainMessage(header, payload, 0)  # an attacker ignores the topology
     [event] = receiver.handle(0.1, io.Received(sender.name, message, 0.0))
     assert getattr(event, "code", None) == code

@@ -197,9 +197,12 @@ def test_cluster_messages_are_encrypted_by_default_without_changing_digest(
     assert ended.returncode == 0, ended.stderr
     assert f"digest {local.digest}" in ended.stdout
     assert ("messages are encrypted" in ended.stdout + ended.stderr) == is_encrypted
+    assert log.exists() == is_encrypted
+    if not is_encrypted:
+        return
     actors, encrypted = zip(*map(str.split, log.read_text().splitlines()), strict=True)
     assert sorted(Counter(actors).values()) == [3, 3]
-    assert set(encrypted) == {str(is_encrypted)}
+    assert set(encrypted) == {"True"}
 
 
 def test_twins_of_failed_node_restart_elsewhere_and_failure_is_reported(

@@ -34,7 +34,7 @@ from p2pftl.hospital.node.host import ThreadHost
 from p2pftl.hospital.node.node import Node
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.key_files import KeyFolder
-from p2pftl.twin.transport.messages import MESSAGE_PREFIX
+from p2pftl.twin.transport.wire_format import MESSAGE_PREFIX
 from tests.support.cli.app import app
 from tests.support.toys import LARGE, Toy
 from tests.support.waiting import PATIENCE

@@ -10,18 +10,22 @@ import numpy as np
 from p2pftl.core.params import Vector
 from p2pftl.policies.codecs import Dense
 from p2pftl.twin.interfaces import DeviceStatus
-from p2pftl.twin.transport.mailbox import Mailbox
+from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
 from p2pftl.twin.transport.messages import (
-    MESSAGE_MAGIC,
-    MESSAGE_PREFIX,
-    MESSAGE_VERSION,
     ROUND_KINDS,
     TREE_SUM_KINDS,
     MessageConstraints,
     MessageHeader,
+    PlainMessage,
+)
+from p2pftl.twin.transport.wire_format import (
+    MESSAGE_MAGIC,
+    MESSAGE_PREFIX,
+    MESSAGE_VERSION,
     hash_payload,
     header_to_dict,
     pack_message_header,
+    read_message_header,
 )
 from tests.support.toys import LAYOUT
 
@@ -37,7 +41,7 @@ EXPECTED = MessageConstraints(
 )
 
 
-def header(part: Vector = PART, **changes: Any) -> MessageHeader:
+def header(**changes: Any) -> MessageHeader:
     made = MessageHeader(
         run="run",
         kind="update",
@@ -57,7 +61,6 @@ def header(part: Vector = PART, **changes: Any) -> MessageHeader:
         sent_at=4.0,
         reply_to=-1,
         device_status=SIGNS,
-        sha256=hash_payload(Dense().encode(part)),
     )
     return replace(made, **changes)
 
@@ -65,7 +68,18 @@ def header(part: Vector = PART, **changes: Any) -> MessageHeader:
 def message(part: Vector = PART, **changes: Any) -> tuple[bytes, memoryview]:
     """Head and payload, as they would arrive."""
     payload = Dense().encode(part)
-    return pack_message_header(header(part, **changes), payload), payload.data
+    return pack_head(header(**changes), payload), payload.data
+
+
+def pack_head(header: MessageHeader, payload: Any) -> bytes:
+    return pack_message_header(header, payload.nbytes, hash_payload(payload))
+
+
+def receive(box: Mailbox, head: bytes, payload: Any) -> ReceivedUpdate:
+    """Parse and check a message, as if the sender that it names had signed it."""
+    parsed = read_message_header(head, memoryview(payload), box.expectation)
+    plain = PlainMessage(parsed, np.frombuffer(payload, np.uint8), len(head) + len(payload))
+    return box.validate_and_decode(plain, parsed.sender, 5.0)
 
 
 def wrapped(
@@ -83,7 +97,8 @@ def wrapped(
 def altered(change: Callable[[dict[str, Any]], Mapping[Any, Any]]) -> tuple[bytes, memoryview]:
     """The good message with its header map changed, correctly packed."""
     payload = Dense().encode(PART)
-    return wrapped(msgpack.packb(change(header_to_dict(header()))), payload.nbytes), payload.data
+    content = change(header_to_dict(header(), hash_payload(payload)))
+    return wrapped(msgpack.packb(content), payload.nbytes), payload.data
 
 
 def mailbox() -> Mailbox:

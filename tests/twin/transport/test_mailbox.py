@@ -18,7 +18,7 @@ from p2pftl.twin.transport.mailbox import (
     ReceivedUpdate,
     keep_latest_updates,
 )
-from tests.support.twin.mail import PART, header, mailbox, message
+from tests.support.twin.mail import PART, header, mailbox, message, receive
 
 POISON = PART.copy()
 POISON[0] = math.nan
@@ -26,51 +26,51 @@ POISON[0] = math.nan
 
 def get_refusal_code(box: Mailbox, part=PART, **changes: object) -> str:
     with pytest.raises(MessageError) as caught:
-        box.validate_and_decode(*message(part, **changes), 5.0)
+        receive(box, *message(part, **changes))
     return caught.value.code
 
 
 def test_mailbox_rejects_duplicate_sequence_number() -> None:
     box = mailbox()
-    box.validate_and_decode(*message(seq=3), 5.0)
+    receive(box, *message(seq=3))
     assert get_refusal_code(box, seq=3) == "E407"
     assert get_refusal_code(box, seq=3, round=9) == "E407"
-    box.validate_and_decode(*message(seq=4), 5.0)
-    box.validate_and_decode(*message(seq=3, sender="ct-03"), 5.0)
+    receive(box, *message(seq=4))
+    receive(box, *message(seq=3, sender="ct-03"))
 
 
 def test_mailbox_accepts_out_of_order_messages() -> None:
     box = mailbox()
     for seq in (9, 2, 5):
-        box.validate_and_decode(*message(seq=seq), 5.0)
+        receive(box, *message(seq=seq))
 
 
 def test_mailbox_resets_sequence_and_rejects_old_messages_after_sender_restart() -> None:
     box = mailbox()
-    box.validate_and_decode(*message(seq=3), 5.0)
-    box.validate_and_decode(*message(seq=3, incarnation=2), 5.0)
+    receive(box, *message(seq=3))
+    receive(box, *message(seq=3, incarnation=2))
     assert get_refusal_code(box, seq=4) == "E408"
     assert get_refusal_code(box, seq=3, incarnation=2) == "E407"
 
 
 def test_rejected_message_leaves_mailbox_state_unchanged() -> None:
     box = mailbox()
-    box.validate_and_decode(*message(seq=1), 5.0)
+    receive(box, *message(seq=1))
     assert get_refusal_code(box, POISON, seq=2, incarnation=5) == "E415"
     assert get_refusal_code(box, PART[:4], seq=3, incarnation=5) == "E414"
     assert box.incarnations == {"ct-02": 1}
-    box.validate_and_decode(*message(seq=2), 5.0)
+    receive(box, *message(seq=2))
 
 
 @pytest.mark.slow
 def test_mailbox_rejects_replay_older_than_deduplication_window() -> None:
     box = mailbox()
     for seq in range(2 * DUPLICATE_WINDOW + 10):
-        box.validate_and_decode(*message(seq=seq), 5.0)
+        receive(box, *message(seq=seq))
     for seq in (0, 1, DUPLICATE_WINDOW, 2 * DUPLICATE_WINDOW):
         assert get_refusal_code(box, seq=seq) == "E407"
     assert len(box.seen["ct-02"].numbers) <= DUPLICATE_WINDOW
-    box.validate_and_decode(*message(seq=2 * DUPLICATE_WINDOW + 10), 5.0)
+    receive(box, *message(seq=2 * DUPLICATE_WINDOW + 10))
 
 
 updates = st.builds(

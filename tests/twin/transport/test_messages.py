@@ -4,7 +4,6 @@ import math
 import pickle
 import sys
 import tracemalloc
-from dataclasses import replace
 from typing import Any
 
 import msgpack
@@ -14,23 +13,19 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from p2pftl.core.errors import MessageError
-from p2pftl.core.events import MessageRefused
 from p2pftl.scanner.qa.lifecycle import LIFECYCLE_TRANSITIONS
-from p2pftl.simulation.event_queue import MessageInTransit
-from p2pftl.topology.topologies import Ring
 from p2pftl.twin.interfaces import LIFECYCLES
-from p2pftl.twin.transport.messages import (
+from p2pftl.twin.transport.value_checks import check_magnitudes
+from p2pftl.twin.transport.wire_format import (
     MAX_HEADER_BYTES,
     MESSAGE_PREFIX,
     MESSAGE_VERSION,
-    MessageHeader,
+    WIRE_TYPES,
     hash_payload,
     header_to_dict,
-    pack_message_header,
     read_message_header,
 )
-from p2pftl.twin.transport.value_checks import check_magnitudes
-from tests.support.toys import LAYOUT, Toy, toy
+from tests.support.toys import LAYOUT
 from tests.support.twin.mail import (
     EXPECTED,
     PART,
@@ -39,6 +34,8 @@ from tests.support.twin.mail import (
     header,
     mailbox,
     message,
+    pack_head,
+    receive,
     wrapped,
 )
 
@@ -50,7 +47,7 @@ BODY = HEAD[MESSAGE_PREFIX.size :]
 def code(head: bytes, payload: memoryview | bytes = PAYLOAD) -> str:
     """The code a message is refused by, "" if it is accepted."""
     try:
-        mailbox().validate_and_decode(head, memoryview(payload), 5.0)
+        receive(mailbox(), head, payload)
     except MessageError as refusal:
         return refusal.code
     return ""
@@ -62,7 +59,7 @@ def with_(**changes: Any) -> str:
 
 def test_valid_message_round_trips_header_and_payload() -> None:
     assert read_message_header(HEAD, PAYLOAD, EXPECTED) == header()
-    assert (mailbox().validate_and_decode(HEAD, PAYLOAD, 5.0).payload.values == PART).all()
+    assert (receive(mailbox(), HEAD, PAYLOAD).payload.values == PART).all()
 
 
 def test_truncated_or_padded_message_is_rejected() -> None:
@@ -89,7 +86,7 @@ def test_message_with_oversized_declared_length_is_rejected() -> None:
     assert code(wrapped(BODY, SIZE, said=MAX_HEADER_BYTES + 1)) == "E404"
     assert code(wrapped(BODY, 2**63)) == "E404"
     with pytest.raises(MessageError, match="E404"):
-        pack_message_header(header(run="r" * 5000), np.zeros(0, np.uint8))
+        pack_head(header(run="r" * 5000), np.zeros(0, np.uint8))
 
 
 def test_message_from_unknown_sender_or_self_is_rejected() -> None:
@@ -108,7 +105,7 @@ def test_message_for_other_run_or_receiver_is_rejected() -> None:
     assert with_(run="other") == with_(receiver="ct-03") == "E410"
 
 
-@pytest.mark.parametrize("key", list(MessageHeader.__dataclass_fields__))
+@pytest.mark.parametrize("key", list(WIRE_TYPES))
 def test_message_header_with_missing_or_mistyped_field_is_rejected(key: str) -> None:
     assert (
         code(*altered(lambda plain: {name: value for name, value in plain.items() if name != key}))
@@ -285,7 +282,7 @@ def test_empty_update_is_accepted_only_when_scanner_quality_is_zero() -> None:
     about = {"ranges": (), "sha256": hash_payload(nothing)}
 
     def sent(payload: bytes, **changes: Any) -> str:
-        body = msgpack.packb(header_to_dict(header()) | about | changes)
+        body = msgpack.packb(header_to_dict(header(), b"") | about | changes)
         return code(wrapped(body, len(payload)), payload)
 
     assert sent(b"", device_status=silent) == ""
@@ -297,10 +294,12 @@ def test_empty_update_is_accepted_only_when_scanner_quality_is_zero() -> None:
         sent(bytes(8), device_status=silent, sha256=hash_payload(np.zeros(8, np.uint8))) == "E413"
     )
     assert sent(b"", device_status=silent, ranges=WHOLE) == "E414"
-    received = mailbox().validate_and_decode(
-        wrapped(msgpack.packb(header_to_dict(header()) | about | {"device_status": silent}), 0),
-        memoryview(b""),
-        5.0,
+    received = receive(
+        mailbox(),
+        wrapped(
+            msgpack.packb(header_to_dict(header(), b"") | about | {"device_status": silent}), 0
+        ),
+        b"",
     )
     assert received.header.withheld
     assert len(received.payload.values) == 0
@@ -322,7 +321,7 @@ def test_message_rejection_errors_do_not_leak_message_content() -> None:
         (secret.encode() * 4, PAYLOAD),
     ):
         with pytest.raises(MessageError) as caught:
-            read_message_header(head, memoryview(payload), EXPECTED)
+            receive(mailbox(), head, payload)
         assert secret not in str(caught.value)
 
 
@@ -354,7 +353,7 @@ def test_mutated_message_header_bytes_raise_no_unexpected_exception(
 @given(
     body=chunks
     | st.dictionaries(
-        st.text(max_size=9) | st.sampled_from(list(MessageHeader.__dataclass_fields__)),
+        st.text(max_size=9) | st.sampled_from(list(WIRE_TYPES)),
         plain_values,
         max_size=20,
     ).map(msgpack.packb)
@@ -365,7 +364,7 @@ def test_random_message_headers_are_rejected(body: bytes) -> None:
 
 
 @settings(deadline=None, max_examples=150)
-@given(key=st.sampled_from(list(MessageHeader.__dataclass_fields__)), value=plain_values)
+@given(key=st.sampled_from(list(WIRE_TYPES)), value=plain_values)
 def test_fuzzed_message_header_fields_raise_no_unexpected_exception(key: str, value: Any) -> None:
     with_(**{key: value})
 
@@ -439,36 +438,12 @@ def test_parsing_mutated_messages_uses_bounded_work_and_memory(
 def test_packing_oversized_message_header_raises() -> None:
     many = tuple((2 * k, 2 * k + 1) for k in range(2000))
     with pytest.raises(MessageError, match="E404"):
-        pack_message_header(header(ranges=many), np.zeros(0, np.uint8))
+        pack_head(header(ranges=many), np.zeros(0, np.uint8))
 
 
-def test_message_header_hash_matches_payload() -> None:
-    assert header().sha256 == hash_payload(np.frombuffer(PAYLOAD, np.uint8))
-    assert ((0, PART.size),) == WHOLE
-
-
-def test_cached_payload_hash_holds_only_for_the_unchanged_payload() -> None:
-    run = toy(Ring(names=("a", "b")).build(1), rounds=1)
-    sender = run.simulate("a")
-    sender.start_peer(0.0)
-    sender.advance(1e9)  # training has begun
-    (parcel,) = sender.advance(1e9).envelopes
-    assert parcel.payload is not None
-    assert parcel.payload_hash == hash_payload(parcel.payload)
-    flipped = parcel.payload.copy()
-    flipped[0] ^= 1
-    swapped = replace(parcel, payload=flipped)
-    elsewhere = pickle.loads(pickle.dumps(parcel))
-    assert swapped.payload_hash is None
-    assert elsewhere.payload_hash == parcel.payload_hash
-    assert code_of(run, pickle.loads(pickle.dumps(swapped))) == "E406"
-    assert code_of(run, swapped) == "E406"
-    assert code_of(run, elsewhere) == code_of(run, parcel) == ""
-
-
-def code_of(run: Toy, parcel: MessageInTransit) -> str:
-    """How twin b takes it."""
-    receiver = run.simulate("b")
-    receiver.enqueue_message(parcel)
-    (event,) = receiver.advance(1e9).events
-    return event.code if isinstance(event, MessageRefused) else ""
+def test_cloud_sends_its_rounds_under_the_keys_of_partners() -> None:
+    rounds = {"kind": "answer", "degree": 0, "counted_round": 2, "reached_round": 5}
+    head, payload = message(**rounds)
+    sent = msgpack.unpackb(head[MESSAGE_PREFIX.size :])
+    assert (sent["degree"], sent["last_merged"]) == (3, 5)
+    assert read_message_header(head, payload, EXPECTED) == header(**rounds)
