@@ -1,7 +1,7 @@
 """Call the user's own functions for training and evaluation.
 
-Each call gets a new copy of the network with the twin's parameters, and seeded random numbers. The
-twins of a process therefore cannot affect each other, whatever the function does to the network.
+Each call gets a clean copy of the network with the twin's parameters, and seeded random numbers.
+The twins of a process therefore cannot affect each other, whatever a function does to the network.
 The only values that last from one round to the next are the parameters, and the state that the
 function passes to `TrainingRound.keep`. Both are in a twin's checkpoint, so a run gives the same
 result in one process, on Ray, and after a crash or a resume.
@@ -32,6 +32,7 @@ from p2pftl.learning.batching import iterate_batches, split_as_loader
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.device_memory import download_vector
 from p2pftl.learning.interfaces import OptimizerState, TrainingDiverged
+from p2pftl.learning.networks.change_detection import NetworkOutline
 from p2pftl.learning.networks.copying import copy_module
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.number_types import Remainders
@@ -40,6 +41,7 @@ from p2pftl.learning.training_round import FUNCTION_KEY, TrainingRound
 from p2pftl.learning.transfer import TrainingPlan
 
 MAX_NAME_LENGTH = 64
+_EVALUATE_KEY = "task.evaluate"
 REMAINDERS = "float64 remainders"  # key of a twin's state; see `NumberTypes.measure_remainders`
 
 
@@ -111,28 +113,56 @@ class EvaluationSet:
     key: tuple[object, ...] = ()
 
 
-def evaluate_with_function(
-    function: Callable[[nn.Module, DataLoader[Any]], object],
+def evaluate_with_function[T](
+    function: Callable[[nn.Module, DataLoader[Any]], T],
     model: FlatModule,
     vector: Vector,
     cohort: Cohort,
-    items: EvaluationSet,
-) -> object:
-    """Return the result of `function(network, loader)` for one site's items of a cohort.
+    sites: Sequence[EvaluationSet],
+) -> list[T]:
+    """Return the result of `function(network, loader)` for each site's items of a cohort.
 
     The network has the parameters `vector`, and is in evaluation mode. Gradients are off, and the
-    loader keeps the items' order.
+    loader keeps the items' order. The sites share one copy of the network. If the function changes
+    it, each site is scored with a copy of its own instead, so that no site affects another.
 
     Raises:
         ScenarioError: E140 if the function fails
     """
+
+    def copy_network() -> nn.Module:
+        with explain_user_errors(_EVALUATE_KEY):
+            return _copy_network(model, vector, ())
+
+    if len(sites) > 1 and not model.is_changed_by_scoring:
+        network = copy_network()
+        outline = NetworkOutline(network)
+        try:
+            results = [_evaluate_site(function, model, network, cohort, items) for items in sites]
+        except ScenarioError:
+            if outline.is_unchanged(network, model.module):
+                raise
+        else:
+            if outline.is_unchanged(network, model.module):
+                return results
+        model.is_changed_by_scoring = True
+    return [_evaluate_site(function, model, copy_network(), cohort, items) for items in sites]
+
+
+def _evaluate_site[T](
+    function: Callable[[nn.Module, DataLoader[Any]], T],
+    model: FlatModule,
+    network: nn.Module,
+    cohort: Cohort,
+    items: EvaluationSet,
+) -> T:
     count = len(items.dataset)
     settings = replace(items.settings, shuffle=False)
     batches = split_as_loader(count, settings.batch_size, drop_last=settings.drop_last)
-    with _isolate(model, cohort, 0, "task.evaluate") as activity, torch.no_grad():
+    with _isolate(model, cohort, 0, _EVALUATE_KEY) as activity, torch.no_grad():
         sampler = _Batches(count, batches, settings, activity)
         loader = _RoundLoader(items.dataset, batch_sampler=sampler, collate_fn=items.collate_fn)
-        return function(_copy_network(model, vector, ()), loader)
+        return function(network, loader)
 
 
 @contextmanager

@@ -519,7 +519,9 @@ class Cloud:
         rounds_to_evaluation = -(number + 1) % self.settings.evaluate
         if not is_last and rounds_to_evaluation >= self.cloud_settings.every:
             return {}
-        model = np.where(is_known, self.model, self.task.initial_parameters())
+        model = self.model
+        if not is_known.all():
+            model = np.where(is_known, model, self.task.initial_parameters())
         may_be_last = is_last or self.settings.can_stop_early
         split = PANEL_TEST if self.settings.panel_sites and not may_be_last else "test"
         with use_threads(self.settings.threads):

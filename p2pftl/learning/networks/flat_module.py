@@ -95,11 +95,13 @@ class FlatModule:
         covariates: number of the channels that `forward_from` passes straight to the head
         is_private: whether the network computes under differential privacy. Features and
             embeddings are then computed image by image, and a user's network keeps no state.
+        is_changed_by_scoring: whether the user's `evaluate` has changed a copy of the network
         math: how a GPU rounds float32 in p2pftl's own passes
         number_types: the types that a user's network has in the user's own code
     """
 
     is_private = False
+    is_changed_by_scoring = False
     math = PYTORCH_DEFAULTS
     number_types = NumberTypes()
     _is_isolated = False
@@ -134,6 +136,7 @@ class FlatModule:
         self.statistics = frozenset(self.layout.names) & {
             name for entry in self._entries for name in entry.statistics
         }
+        self._modes: dict[frozenset[str], list[tuple[nn.Module, bool]]] = {}
         counters = map(module.get_buffer, structure.counters)
         self._counters = tuple((buffer, buffer.clone()) for buffer in counters)
         self.freeze()

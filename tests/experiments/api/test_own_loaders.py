@@ -2,6 +2,7 @@
 
 import copy
 import logging
+import random
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ import p2pftl
 from p2pftl.core import codes
 from p2pftl.errors import P2pftlError
 from p2pftl.experiments.trackers.curves import CurveBuilder
+from p2pftl.learning import user_loop
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from tests.support.cases import slow
 
@@ -227,6 +229,64 @@ def test_evaluate_gets_one_site_at_a_time_and_scores_are_weighted_means() -> Non
     )
     scores = result.summary["twins"]["a"]["test"]
     assert (scores["distinct"], scores["score"], scores["only_b"]) == (1, 2, 5)
+
+
+def make_remembering_network() -> nn.Module:
+    network = nn.Sequential(nn.Linear(8, 2), nn.BatchNorm1d(2))
+    network.sizes = []
+    network.generator = random.Random(1)
+    return network
+
+
+def change_running_mean(network: nn.Module) -> float:
+    nn.functional.batch_norm(
+        torch.ones(2, 2), network[1].running_mean, torch.ones(2), training=True
+    )
+    return network[1].running_mean.sum()
+
+
+@pytest.mark.quick_cases(3)
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda network: network[0].bias.data.add_(1).sum(),
+        change_running_mean,
+        lambda network: network.sizes.append(1) or len(network.sizes),
+        lambda network: network.generator.random(),
+        lambda network: (network.training, network.train())[0],
+        lambda network: (network(torch.ones(2, 8)).sum(), network.double())[0],
+        lambda network: network.pop(1).weight.sum(),
+    ],
+    ids=["weight", "statistic", "list", "generator", "mode", "type", "layer"],
+)
+def test_evaluate_that_changes_its_network_affects_no_other_site(change) -> None:
+    def evaluate(network: nn.Module, loader: Any) -> dict[str, float | None]:
+        return {"a": None, "b": None} | {"ab"[loader.dataset.score]: float(change(network))}
+
+    result = run(
+        model=make_remembering_network,
+        data=make_sites(batch_size=8),
+        validation=0,
+        test={"a": Numbered(30, 0), "b": Numbered(10, 1)},
+        evaluate=evaluate,
+        monitor={"a": "max", "b": "max"},
+    )
+    scores = result.summary["twins"]["a"]["test"]
+    assert scores["a"] == scores["b"] is not None
+
+
+def test_sites_share_one_copy_of_a_network_that_evaluate_leaves_alone(monkeypatch) -> None:
+    networks = []
+    evaluate_site = user_loop._evaluate_site
+
+    def note_network(function, model, network, *others):
+        networks.append(network)
+        return evaluate_site(function, model, network, *others)
+
+    monkeypatch.setattr(user_loop, "_evaluate_site", note_network)
+    sites = {"a": Numbered(30, 0), "b": Numbered(10, 1)}
+    run(model=make_remembering_network, data=make_sites(batch_size=8), validation=0, test=sites)
+    assert len(networks) == 2 * len({*networks}) > 0
 
 
 def test_named_numbers_of_train_reach_curves_summary_report_and_trackers() -> None:

@@ -16,7 +16,7 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.result_cache import ResultCache, hash_model
 from p2pftl.learning.tasks.learner import Learner
-from p2pftl.learning.user_loop import EvaluationSet, evaluate_with_function, list_evaluation_sets
+from p2pftl.learning.user_loop import evaluate_with_function, list_evaluation_sets
 
 
 @dataclass(frozen=True)
@@ -46,36 +46,37 @@ class CustomLearner(Learner):
             return {}
         # A mean over batches depends on their size, which twins can choose differently.
         kind = "scores", self.training_config.batch
-        # The test sets overlap, as each site's own is a part of the common one.
-        shared_key = () if split == "validation" else (kind, hash_model(vector))
-        compute = partial(self._score, vector, cohort, shared_key)
+        compute = partial(self._score, vector, cohort, None if split == "validation" else kind)
         return self.results.test_once(kind, vector, cohort, compute)
 
-    def _score(
-        self, vector: Vector, cohort: Cohort, shared_key: tuple[object, ...]
-    ) -> dict[str, float | None]:
-        sites = [
-            (self._score_site(vector, cohort, items, shared_key), len(items.dataset))
-            for items in list_evaluation_sets(self.model, cohort, self.training_config.batch)
-        ]
-        return {
-            key: _average([(scores[key], items) for scores, items in sites])
-            for key in self.monitored
-        }
+    def _score(self, vector: Vector, cohort: Cohort, kind: object) -> dict[str, float | None]:
+        """Return the mean scores of a cohort's sites.
 
-    def _score_site(
-        self, vector: Vector, cohort: Cohort, items: EvaluationSet, shared_key: tuple[object, ...]
-    ) -> dict[str, float | None]:
-        """Return the scores on one site's items, which are kept in `results` if there are keys."""
-        key = (shared_key, items.key) if shared_key and items.key else None
-        scores: dict[str, float | None] | None = self.results.get(key) if key else None
-        if scores is None:
-            function = self.evaluate.import_function()
-            result = evaluate_with_function(function, self.model, vector, cohort, items)
-            scores = self._read_scores(result)
-            if key:
-                self.results.put(key, scores)
-        return scores
+        Args:
+            kind: key under which each site's scores are kept in `results`, or None. The test sets
+                overlap, as each site's own is a part of the common one.
+        """
+        sites = [*list_evaluation_sets(self.model, cohort, self.training_config.batch)]
+        model_key = kind and (kind, hash_model(vector))
+        keys = [(model_key, items.key) if kind and items.key else None for items in sites]
+        scores = [self.results.get(key) if key else None for key in keys]
+        missing = [number for number, known in enumerate(scores) if known is None]
+        function = self.evaluate.import_function()
+        computed = evaluate_with_function(
+            lambda network, loader: self._read_scores(function(network, loader)),
+            self.model,
+            vector,
+            cohort,
+            [sites[number] for number in missing],
+        )
+        for number, new in zip(missing, computed, strict=True):
+            scores[number] = new
+            if keys[number]:
+                self.results.put(keys[number], new)
+        counted = [(one, len(items.dataset)) for one, items in zip(scores, sites, strict=True)]
+        return {
+            key: _average([(one[key], items) for one, items in counted]) for key in self.monitored
+        }
 
     def _read_scores(self, scores: object) -> dict[str, float | None]:
         fix = "return a dictionary with one number for each name in monitor, such as {'dice': 0.8}"
