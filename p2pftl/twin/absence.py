@@ -147,6 +147,7 @@ LONE_SLOWDOWN = 2
 ASYNCHRONOUS_TRIES = 2
 """Rounds in which a twin that never waits asks for its peers' models. The first may be too soon."""
 
+NANOSECOND = 1e-9
 NO_REPLY = -1
 
 
@@ -511,6 +512,8 @@ def can_be_late(settings: ProtocolSettings, seconds: float) -> bool:
     """Return whether a twin that trains for `seconds` can miss the deadline in every round."""
     if not settings.pace.lockstep or settings.aggregator.requires_every_update:
         return False
+    # A difference of two times has rounding errors, and may be meant to equal the deadline.
+    seconds -= NANOSECOND
     if settings.cloud and settings.partners.chooses_none:
         return seconds > settings.cloud.deadline
     return seconds > settings.pace.closing_time(0.0, all_received=False)

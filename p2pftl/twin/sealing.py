@@ -17,6 +17,7 @@ from p2pftl.twin.transport.round_proofs import RoundProof, pack_round_proofs, un
 from p2pftl.twin.transport.wire_format import (
     Message,
     hash_payload,
+    measure_header,
     pack_message_header,
     read_message_header,
 )
@@ -74,5 +75,5 @@ class Sealer:
             # The sender may know a member that this site has not confirmed yet.
             elif keys.has_public_keys(witness.signer):
                 (true if is_valid_proof(keys, witness) else false).append(witness)
-        size = len(message.head) + message.payload.nbytes
+        size = measure_header(header) + message.payload.nbytes
         return PlainMessage(header, message.payload, size, (*true,), proof, (*false,))

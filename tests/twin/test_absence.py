@@ -25,6 +25,7 @@ from p2pftl.topology.incidents import Crash, CutLink, Join, Leave, Outage, Parti
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, Line, OnePeerExponential, Ring, Star
 from p2pftl.topology.uplink import Uplinks
+from p2pftl.twin.absence import can_be_late
 from p2pftl.twin.client_sampling import ClientSampling
 from p2pftl.twin.interfaces import SharedModel, WeightedUpdate
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
@@ -394,6 +395,19 @@ def test_robust_cloud_leaves_twins_their_newer_models_only_if_gossip_is_robust(
     headers = [vars(message.head) for message in wire.messages]
     replies = [one for one in headers if one["kind"] == "answer" and one["reply_to"] >= 0]
     assert all(reply["ranges"] for reply in replies) == isinstance(rule, WeightedMean)
+
+
+@pytest.mark.parametrize("began", [0.1, 1.2, 7.3, 1000.7])
+def test_training_of_exactly_the_deadline_is_not_late_whenever_it_begins(began: float) -> None:
+    settings = toy(Ring(twins=3).build(1), pace=Synchronous(0.7)).settings
+    assert not can_be_late(settings, (began + 0.7) - began)
+    assert can_be_late(settings, 0.700001)
+
+
+def test_name_of_the_run_changes_no_event(tmp_path: Path) -> None:
+    run = build_run("hybrid")
+    short, long = (replace(run, settings=replace(run.settings, run="n" * k)) for k in (1, 40))
+    assert simulate(short, tmp_path / "a").events == simulate(long, tmp_path / "b").events
 
 
 def test_cloud_averages_a_hybrid_twin_that_caught_up_by_gossip(tmp_path: Path) -> None:

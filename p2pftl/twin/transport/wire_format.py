@@ -36,6 +36,7 @@ MAX_HEADER_BYTES = 4096
 MAX_BYTES_PER_PEER = 512
 """Room in a payload for each peer's inventory entry, or its signed flag in a secure sum."""
 _ANY_HASH = bytes(32)
+_RUN_ID_BYTES = 20
 
 # The types after unpacking, which gives a tuple for the ranges and for the scanner's status.
 WIRE_TYPES: Mapping[str, type] = {
@@ -74,8 +75,13 @@ def pack_message_header(header: MessageHeader, payload_bytes: int, sha256: bytes
 
 
 def measure_header(header: MessageHeader) -> int:
-    """Return the bytes of the prefix and the header."""
-    return len(pack_message_header(header, 0, _ANY_HASH))
+    """Return the bytes of the prefix and the header, as events and simulated links count them.
+
+    The run's ID counts with a fixed length. It holds the scenario's name, which would otherwise
+    move the arrival times, and could thus change a result.
+    """
+    packed = len(pack_message_header(header, 0, _ANY_HASH))
+    return packed - len(msgpack.packb(header.run)) + _RUN_ID_BYTES
 
 
 def header_to_dict(header: MessageHeader, sha256: bytes) -> dict[str, object]:
