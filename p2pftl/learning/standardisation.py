@@ -35,10 +35,13 @@ def find_standardised_head(layout: ParameterLayout) -> str | None:
 def compute_scaling(mean: Any, variance: Any, share: Any) -> tuple[Any, Any]:
     """Return the offset and scale factor that standardise each feature, as arrays or tensors."""
     variance = variance.clip(min=0)
-    if not (share[0] > MIN_SHARE and variance.any()):
-        return 0 * mean, 0 * mean + 1
-    variance = (variance + VARIANCE_FLOOR * variance.mean()) / share
-    return mean / share, LENGTH / (len(mean) * variance) ** 0.5
+    # Factors of 0 and 1 take the place of a branch, which would wait for a GPU in every step.
+    is_measured = (share > MIN_SHARE) & variance.any()
+    is_neutral = ~is_measured
+    share = share * is_measured + is_neutral
+    variance = (variance + VARIANCE_FLOOR * variance.mean()) / share + is_neutral
+    factor = LENGTH / (len(mean) * variance) ** 0.5
+    return mean * is_measured / share, factor * is_measured + is_neutral
 
 
 def fold_standardisation(tensors: Mapping[str, Vector], head: str) -> dict[str, Vector]:

@@ -11,6 +11,7 @@ from p2pftl.learning.device_memory import DeviceMemory
 from tests.support.cases import keep_fast
 from tests.support.experiments.device_runs import write_case_files
 from tests.support.experiments.task_cases import BASE, CASES, SGD
+from tests.support.hub import save_timm_model
 from tests.support.runs import run_locally, write_scenario
 from tests.support.stand_in_gpu import GPU, MEMORY, use_stand_in_gpu
 
@@ -56,6 +57,13 @@ def test_further_steps_move_no_image_and_add_no_wait(folder, case):
     assert long.backward_passes > short.backward_passes
     assert long.waits == short.waits > 0
     assert list_large(long.uploads) == list_large(short.uploads) != []
+
+
+@pytest.mark.slow
+def test_standardising_the_features_adds_no_wait(folder):
+    save_timm_model(folder / "tiny")
+    short, _ = count(folder, CASES["pretrained-head"], steps=2)  # it also fills the cache
+    assert count(folder, CASES["pretrained-head"], steps=12)[0].waits <= short.waits
 
 
 @pytest.mark.slow
