@@ -28,8 +28,10 @@ def score_confusion(confusion: npt.ArrayLike) -> dict[str, float]:
         return {}
     hits = matrix.diagonal()
     scores = {"accuracy": float(hits.sum() / matrix.sum())}
+    totals = matrix.sum(1), matrix.sum(0)
     for metric in CLASS_MEANS:
-        trials = count_trials(metric, matrix.sum(1), matrix.sum(0))
-        rates = hits[trials > 0] / trials[trials > 0]
+        trials = count_trials(metric, *totals)
+        occurring = trials.nonzero()
+        rates = hits[occurring] / trials[occurring]
         scores[metric] = float(rates.sum()) / len(rates if skips_absent_classes(metric) else hits)
     return scores

@@ -250,6 +250,8 @@ def compute_log_odds(logits: Floats) -> Floats:
 
     Predictions stay tied if their logits differ only by a constant, or in their order.
     """
+    if logits.shape[-1] == 2 and np.isfinite(logits).all():
+        return logits - logits[..., ::-1]
     padding = np.full((*logits.shape[:-1], 1), -np.inf)  # the second of a single class
     ordered = np.sort(np.concatenate((padding, logits), -1), -1)
     first = ordered[..., -1:]

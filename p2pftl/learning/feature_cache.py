@@ -42,6 +42,7 @@ Rows = npt.NDArray[np.int64]
 TINY_IMAGE = 32  # pixels; the overhead of each call to a layer outweighs its arithmetic
 SMALL_IMAGE = 128  # pixels; larger images use a core well in small batches
 FILE_ROWS = 128  # maximum number of images per cache file
+HEAD_ROWS = 4096  # feature vectors that a head takes at once
 _MEGABYTE = 1_000_000
 
 
@@ -101,6 +102,7 @@ class CachedFeatures:
         self._code = code
         self._frozen: dict[int, tuple[Ranges, Tensor, bytes]] = {}
         self._image_keys: dict[Hashable, list[bytes]] = {}
+        self._view_keys: dict[Hashable, bytes] = {}
         self._probes: dict[Hashable, Tensor] = {}
         self._disks: dict[Hashable, DiskStore] = {}
         head = network.layout.depth - 1
@@ -130,6 +132,18 @@ class CachedFeatures:
             self._image_keys[key] = [digest for part in parts for digest in _hash_images(part)]
             weakref.finalize(view.cohort, self._image_keys.pop, key, None)
         return self._image_keys[key]
+
+    def name_view(self, view: AugmentedView) -> bytes:
+        """Return one cache key for all images of `view`."""
+        key = id(view.cohort), view.name
+        if key not in self._view_keys:
+            self._view_keys[key] = hashlib.sha256(b"".join(self.list_keys(view))).digest()
+            weakref.finalize(view.cohort, self._view_keys.pop, key, None)
+        return self._view_keys[key]
+
+    def has_joined_vectors(self, cohort: Cohort) -> bool:
+        """Return whether a head has been run on the cohort's features as one cached tensor."""
+        return (id(cohort), None) in self._view_keys
 
     def rescan_view(self, view: AugmentedView) -> AugmentedView:
         """Return a view with one random rescan of each image of `view`.
@@ -244,7 +258,7 @@ class FrozenLayers:
         if not (self.depth and self.cache.is_enabled):
             images = view.read_images(rows, network.device)
             return self.compute_features(attach_covariates(images, covariates))
-        if (kept := self._keep_on_device(view)) is not None:
+        if (kept := self._keep_joined(view)) is not None:
             features = kept.index_select(0, upload(rows, network.device))
             return attach_covariates(network.apply_memory_format(features), covariates)
         keys = self.cache.list_keys(view)
@@ -256,12 +270,23 @@ class FrozenLayers:
         return attach_covariates(features, covariates)
 
     def iterate_features(self, view: AugmentedView, batches: Iterable[Rows]) -> Iterator[Tensor]:
-        """Yield the features of each batch of rows, with one cache lookup for each image."""
+        """Yield the features of each batch of rows, with one cache lookup for each image.
+
+        Args:
+            batches: if empty, all rows in order. A batch of vectors is large, because a head takes
+                longer to call than to compute.
+        """
+        rows = np.arange(len(view))
+        size = view.cohort.inference_batch
+        is_joined = not batches and len(view) > size and self._gives_vectors(view)
+        batches = batches or _split_rows(rows, HEAD_ROWS if is_joined else size)
         prefetched = self.prefetch(view)
         for rows in track_items("evaluating batches", list(batches)):
             if prefetched:
                 features = self._stack([prefetched[row] for row in rows.tolist()])
                 yield attach_covariates(features, view.cohort.get_covariates(rows))
+            elif is_joined and self._keep_joined(view) is None:  # so many images may not fit
+                yield torch.cat([self.read_features(view, one) for one in _split_rows(rows, size)])
             else:
                 yield self.read_features(view, rows)
 
@@ -269,16 +294,26 @@ class FrozenLayers:
         """Cache the features of all images in `view`, if they fit.
 
         Returns:
-            The features, or [] if they do not fit or a GPU keeps them.
+            The features, or [] if they do not fit or are kept as one tensor.
         """
         if not (self.depth and self.cache.is_enabled and len(view.cohort)):
             return []
-        return self._fetch_all(view) if self._keep_on_device(view) is None else []
+        return self._fetch_all(view) if self._keep_joined(view) is None else []
 
-    def _keep_on_device(self, view: AugmentedView) -> Tensor | None:
-        """Return the features [N, ...] of a view on a GPU, or None if they do not stay there."""
-        device = self.cache.network.device
-        if device.type == "cpu":
+    def _gives_vectors(self, view: AugmentedView) -> bool:
+        """Return whether each image's features are one vector, and only the head follows."""
+        is_before_head = 0 < self.depth == self.cache.network.layout.depth - 1
+        return is_before_head and self._probe(view).dim() == 1
+
+    def _keep_joined(self, view: AugmentedView) -> Tensor | None:
+        """Return the features [N, ...] of a view as one tensor, or None if they are not kept so.
+
+        A GPU keeps all that fit. The CPU keeps vectors, whose single lookups would cost more than
+        the head's arithmetic.
+        """
+        cache = self.cache
+        device = cache.network.device
+        if not cache.is_enabled:
             return None
 
         def join() -> Tensor | None:
@@ -286,18 +321,26 @@ class FrozenLayers:
                 return None
             return join_parts(view.cohort, lambda rows: self._stack([features[k] for k in rows]))
 
-        name = self.cache, self.depth, view.name
-        size = len(view) * self._measure_features(view)
-        return get_device_memory(device).keep(view.cohort, name, size, join, self.values)
+        size = len(view) * self._probe(view).nbytes
+        if device.type != "cpu":
+            name = cache, self.depth, view.name
+            return get_device_memory(device).keep(view.cohort, name, size, join, self.values)
+        # The vectors of single images stay in the same store until they are the oldest entries.
+        if not self._gives_vectors(view) or 4 * size > cache.memory.budget:
+            return None
+        key = self.depth, self.values, view.cohort.input_shape, cache.name_view(view)
+        if (joined := cache.memory.get(key)) is None and (joined := join()) is not None:
+            cache.memory.put(key, joined)
+        return joined
 
-    def _measure_features(self, view: AugmentedView) -> int:
-        """Return the bytes of one image's features."""
+    def _probe(self, view: AugmentedView) -> Tensor:
+        """Return features like those of one image of the view."""
         shape = view.cohort.input_shape
         self.cache.open_disk_cache(self, shape)
-        return self.cache.compute_example_features(self.depth, shape).nbytes
+        return self.cache.compute_example_features(self.depth, shape)
 
     def _fetch_all(self, view: AugmentedView) -> list[Tensor]:
-        if (self._measure_features(view) + ENTRY_BYTES) * len(view) > self.cache.memory.budget:
+        if (self._probe(view).nbytes + ENTRY_BYTES) * len(view) > self.cache.memory.budget:
             return []
         device = self.cache.network.device
         keys = self.cache.list_keys(view)
@@ -373,6 +416,10 @@ def _choose_batch(network: FlatModule, inputs: Tensor) -> int:
     if side <= TINY_IMAGE:
         return 32
     return 16 if side <= SMALL_IMAGE or network.device.type != "cpu" else 4
+
+
+def _split_rows(rows: Rows, size: int) -> list[Rows]:
+    return [rows[start : start + size] for start in range(0, len(rows), size)]
 
 
 def _repeat_rows(inputs: Tensor, count: int) -> Tensor:

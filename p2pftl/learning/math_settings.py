@@ -12,6 +12,7 @@ This module imports torch lazily, because a run's driver may not need it.
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -72,20 +73,25 @@ PYTORCH_DEFAULTS = MathSettings()
 """On a GPU, convolutions round their inputs to TensorFloat-32, and matrix products do not."""
 
 FULL_FLOAT32 = MathSettings(cudnn_tf32=False, precisions=("none",) * 4)
+_in_use = ContextVar[MathSettings | None]("math settings", default=None)
 
 
 @contextmanager
 def use_math(settings: MathSettings) -> Iterator[None]:
     """Compute with `settings` within a `with` block."""
-    before = MathSettings.read()
-    if before == settings:
+    if _in_use.get() is settings:  # reading the settings takes as long as a pass through a head
         yield
         return
-    settings.apply()
+    before = MathSettings.read()
+    if before != settings:
+        settings.apply()
+    token = _in_use.set(settings)
     try:
         yield
     finally:
-        before.apply()
+        _in_use.reset(token)
+        if before != settings:
+            before.apply()
 
 
 def _list_backends() -> tuple[Any, ...]:

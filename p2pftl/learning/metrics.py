@@ -94,8 +94,6 @@ def iterate_outputs(
     """
     network = layers.cache.network
     view = cohort if isinstance(cohort, AugmentedView) else AugmentedView(cohort)
-    rows = np.arange(len(view))
-    batches = batches or (rows[part] for part in view.cohort.split_for_inference())
     for features in layers.iterate_features(view, batches):
         yield network.forward_from(features, layers.depth)
 
@@ -185,12 +183,13 @@ def encode_predictions(logits: Tensor) -> ImagePredictions:
 def compute_classification_metrics(logits: Tensor, labels: Tensor) -> ClassificationScores:
     """Return the metrics of logits [N, classes] for true classes `labels` [N] int64."""
     classes = logits.shape[1]
-    pairs = labels * classes + logits.argmax(1)
-    confusion = np.bincount(pairs.numpy(), minlength=classes**2).reshape(classes, classes)
+    pairs = labels.numpy() * classes + logits.argmax(1).numpy()
+    confusion = np.bincount(pairs, minlength=classes**2).reshape(classes, classes)
     scores = score_confusion(confusion)
     if len(labels):
-        scores["auroc"] = _compute_macro_auroc(logits.double().numpy(), labels.numpy())
-        scores["loss"] = float(torch.nn.functional.cross_entropy(logits.double(), labels))
+        logits = logits.double()
+        scores["auroc"] = _compute_macro_auroc(logits.numpy(), labels.numpy())
+        scores["loss"] = float(torch.nn.functional.cross_entropy(logits, labels))
 
     def read(key: str) -> float | None:
         value = scores.get(key, math.nan)
@@ -210,7 +209,7 @@ def compute_classification_metrics(logits: Tensor, labels: Tensor) -> Classifica
 
 def _compute_macro_auroc(logits: Floats, labels: Integers) -> float:
     """Return the mean one-vs-rest AUROC of the classes that occur, or NaN if it is undefined."""
-    classes = np.unique(labels).tolist()
+    classes = np.bincount(labels).nonzero()[0].tolist()
     if len(classes) < 2 or not np.isfinite(logits).all():
         return math.nan
     odds = compute_log_odds(logits)  # probabilities would tie all nearly certain predictions

@@ -361,20 +361,31 @@ class FlatModule:
         such as dropout, follows its layer group. A norm layer updates its statistics only if they
         are in `trained`. A mode that the network's `train()` method enforces takes priority.
         """
-        chosen = frozenset(trained) & (self.parameters.keys() | self.statistics)
+        trained = frozenset(trained)
+        if trained not in self._modes:
+            self._modes[trained] = self._choose_modes(trained)
+        # Assigning takes ten times as long as comparing, and a frozen backbone never changes.
         for name, parameter in self.parameters.items():
-            parameter.requires_grad_(name in chosen)
+            if parameter.requires_grad != (name in trained):
+                parameter.requires_grad_(name in trained)
+        for module, is_training in self._modes[trained]:
+            if module.training != is_training:
+                module.training = is_training
+
+    def _choose_modes(self, trained: frozenset[str]) -> list[tuple[nn.Module, bool]]:
+        """Return whether each module runs in training mode."""
+        chosen = trained & (self.parameters.keys() | self.statistics)
         trains_all = chosen >= self._trainable
         active_groups = {entry.group for entry in self._entries if trains_all or entry.own & chosen}
-        for entry in self._entries:
+
+        def is_training(entry: ModuleEntry) -> bool:
             if entry.fixed_mode is not None:
-                entry.module.training = entry.fixed_mode
-            elif entry.statistics:
-                entry.module.training = bool(entry.statistics & chosen)
-            elif entry.own:
-                entry.module.training = bool(entry.own & chosen)
-            else:
-                entry.module.training = entry.group in active_groups
+                return entry.fixed_mode
+            if tensors := entry.statistics or entry.own:
+                return bool(tensors & chosen)
+            return entry.group in active_groups
+
+        return [(entry.module, is_training(entry)) for entry in self._entries]
 
     def freeze_norm_statistics(self) -> None:
         """Freeze the running statistics of norm layers until the next `set_trainable` call."""

@@ -20,7 +20,9 @@ class StandardisedLinear(nn.Linear):
             self.register_buffer(name, torch.zeros(size))
 
     def forward(self, inputs: Tensor) -> Tensor:
-        mean, factor = compute_scaling(*map(self.get_buffer, STATISTICS))
+        mean, factor = compute_scaling(*(getattr(self, name) for name in STATISTICS))
+        if self.width == self.in_features:
+            return nn.functional.linear((inputs - mean) * factor, self.weight, self.bias)
         parts = (inputs[:, : self.width] - mean) * factor, inputs[:, self.width :]
         return nn.functional.linear(torch.cat(parts, 1), self.weight, self.bias)
 

@@ -61,6 +61,9 @@ class ClassificationLearner(NetworkLearner):
             batches = iterate_logits(self.cache, vector, cohort, self.count_cacheable_groups(round))
             return join_batches(batches, len(cohort)).numpy(force=True)
 
+        is_head_alone = self.count_cacheable_groups(round) == self.layout.depth - 1
+        if is_head_alone and self.cache.has_joined_vectors(cohort):
+            return torch.from_numpy(compute())  # this is quicker than sharing the result
         return torch.from_numpy(self.test_once("logits", vector, cohort, round, compute).copy())
 
     def score_outputs(self, logits: Tensor, split: str, data: CurrentData) -> Mapping[str, Any]:
