@@ -145,8 +145,8 @@ def make_plain_round() -> Callable[[], object]:
             means = mixing @ torch.stack(vectors)
             for head, mean, x, y in zip(heads, means, inputs, labels, strict=True):
                 nn.utils.vector_to_parameters(mean.clone(), head.parameters())
-                for rows in parts:
-                    score(head(x[rows]), y[rows])
+                for part in parts:
+                    score(head(x[part]), y[part])
 
     return run_round
 

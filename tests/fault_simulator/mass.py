@@ -8,6 +8,7 @@ import numpy.typing as npt
 from p2pftl.core.params import Vector
 from p2pftl.simulation.event_queue import MessageInTransit
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
+from p2pftl.twin.transport.messages import MessageHeader
 from tests.fault_simulator.merges import MergeLog
 
 
@@ -44,6 +45,7 @@ def _list_masses(
             assert envelope.payload is not None
             expectation = log.twin.mailbox.expectation
             header = envelope.head
+            assert isinstance(header, MessageHeader)
             if not header.withheld:
                 codec = expectation.codecs[header.kind]
                 values = codec.decode(envelope.payload.data, expectation.layout.size).values

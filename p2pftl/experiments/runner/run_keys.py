@@ -22,7 +22,7 @@ KEYS_FILE = "keys"
 def create_run_keys(state: Path, names: Sequence[str]) -> KeyStore:
     """Generate and save the keys of a new run.
 
-    The keys are needed to resume, because checkpoints contain messages signed with them.
+    The keys are needed to resume, because checkpoints can contain messages signed with them.
 
     Args:
         state: folder of the run's checkpoints

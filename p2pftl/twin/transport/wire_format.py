@@ -86,7 +86,7 @@ def measure_header(header: MessageHeader) -> int:
 
 def header_to_dict(header: MessageHeader, sha256: bytes) -> dict[str, object]:
     """Return the values that are sent for a header and the hash of its payload."""
-    content = vars(header) | {"sha256": sha256}
+    content: dict[str, Any] = vars(header) | {"sha256": sha256}
     content["device_status"] = (*vars(header.device_status).values(),)
     counted = content.pop("counted_round")
     reached = content.pop("reached_round")

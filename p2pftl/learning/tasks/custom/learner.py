@@ -59,7 +59,7 @@ class CustomLearner(Learner):
         sites = [*list_evaluation_sets(self.model, cohort, self.training_config.batch)]
         model_key = kind and (kind, hash_model(vector))
         keys = [(model_key, items.key) if kind and items.key else None for items in sites]
-        scores = [self.results.get(key) if key else None for key in keys]
+        scores: list[Any] = [self.results.get(key) if key else None for key in keys]
         missing = [number for number, known in enumerate(scores) if known is None]
         function = self.evaluate.import_function()
         computed = evaluate_with_function(
