@@ -137,13 +137,14 @@ class CachedFeatures:
         """Return one cache key for all images of `view`."""
         key = id(view.cohort), view.name
         if key not in self._view_keys:
-            self._view_keys[key] = hashlib.sha256(b"".join(self.list_keys(view))).digest()
+            parts = repr(view.cohort.input_shape).encode(), *self.list_keys(view)
+            self._view_keys[key] = hashlib.sha256(b"".join(parts)).digest()
             weakref.finalize(view.cohort, self._view_keys.pop, key, None)
         return self._view_keys[key]
 
     def has_joined_vectors(self, cohort: Cohort) -> bool:
-        """Return whether a head has been run on the cohort's features as one cached tensor."""
-        return (id(cohort), None) in self._view_keys
+        """Return whether the cohort's feature vectors are in memory as one tensor."""
+        return self.memory.has_spare(self._view_keys.get((id(cohort), None)))
 
     def rescan_view(self, view: AugmentedView) -> AugmentedView:
         """Return a view with one random rescan of each image of `view`.
@@ -325,13 +326,9 @@ class FrozenLayers:
         if device.type != "cpu":
             name = cache, self.depth, view.name
             return get_device_memory(device).keep(view.cohort, name, size, join, self.values)
-        # The vectors of single images stay in the same store until they are the oldest entries.
-        if not self._gives_vectors(view) or 4 * size > cache.memory.budget:
+        if not self._gives_vectors(view):
             return None
-        key = self.depth, self.values, view.cohort.input_shape, cache.name_view(view)
-        if (joined := cache.memory.get(key)) is None and (joined := join()) is not None:
-            cache.memory.put(key, joined)
-        return joined
+        return cache.memory.keep_spare(cache.name_view(view), size, join, self.values)
 
     def _probe(self, view: AugmentedView) -> Tensor:
         """Return features like those of one image of the view."""

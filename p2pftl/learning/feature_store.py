@@ -2,7 +2,7 @@
 
 import hashlib
 from collections import OrderedDict
-from collections.abc import Hashable, Mapping, Set
+from collections.abc import Callable, Hashable, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,12 +33,17 @@ class CacheStats:
 
 
 class MemoryStore:
-    """A least-recently-used (LRU) cache of tensors with a size limit in bytes."""
+    """A least-recently-used (LRU) cache of tensors with a size limit in bytes.
+
+    *Spare* tensors are those that are quickly made from the others. They never displace one.
+    """
 
     def __init__(self, budget: int, stats: CacheStats) -> None:
         self.budget = budget
         self._stats = stats
         self._tensors: OrderedDict[Hashable, Tensor] = OrderedDict()
+        self._spare: dict[Hashable, tuple[Tensor, Hashable]] = {}
+        self._spare_bytes = 0
 
     def get(self, key: Hashable) -> Tensor | None:
         """Return the tensor stored under `key`, None if there is none."""
@@ -51,6 +56,42 @@ class MemoryStore:
         """Store a copy of a tensor under a new key."""
         self._tensors[key] = tensor.clone()  # a view would keep its whole batch alive
         self._stats.memory_bytes += tensor.nbytes + ENTRY_BYTES
+        self._evict()
+
+    def has_spare(self, key: Hashable) -> bool:
+        """Return whether a spare tensor of any version is kept under `key`."""
+        return key in self._spare
+
+    def keep_spare(
+        self, key: Hashable, size: int, make: Callable[[], Tensor | None], version: Hashable
+    ) -> Tensor | None:
+        """Return the spare tensor that `make` has made once, or None if there is no room for it.
+
+        Args:
+            size: bytes of the tensor
+            version: a tensor of another version is replaced
+        """
+        if key in self._spare:
+            if self._spare[key][1] == version:
+                return self._spare[key][0]
+            self._drop_spare(key)
+        if not self._has_room(size) or (tensor := make()) is None:
+            return None
+        self._spare[key] = tensor, version
+        self._spare_bytes += tensor.nbytes
+        self._evict()
+        return tensor
+
+    def _drop_spare(self, key: Hashable) -> None:
+        self._spare_bytes -= self._spare.pop(key)[0].nbytes
+
+    def _has_room(self, size: int) -> bool:
+        # In a fuller store, reading spare tensors would let those that they are made from age.
+        return 2 * (self._stats.memory_bytes + size) <= self.budget
+
+    def _evict(self) -> None:
+        while self._spare and self._stats.memory_bytes + self._spare_bytes > self.budget:
+            self._drop_spare(next(iter(self._spare)))
         while self._stats.memory_bytes > self.budget:
             self._stats.memory_bytes -= self._tensors.popitem(last=False)[1].nbytes + ENTRY_BYTES
 

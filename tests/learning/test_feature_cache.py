@@ -16,6 +16,7 @@ from p2pftl.learning.cached_backbone import count_frozen_groups
 from p2pftl.learning.config import ComputeSettings, FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.feature_cache import AugmentedView, CachedFeatures
 from p2pftl.learning.feature_store import ENTRY_BYTES
+from p2pftl.learning.metrics import iterate_logits
 from p2pftl.learning.networks.backbones import BACKBONES
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
@@ -190,6 +191,20 @@ def test_twins_with_same_frozen_layers_share_cached_features(
         for depth in (4, 3):
             score_model(model, vector, blobs(30, seed=4), 2, features=features, depth=depth)
     assert features.stats.computed == 9 + 2 * 30
+
+
+@pytest.mark.parametrize("memory", [0, 0.1, 1000])
+def test_head_scores_a_cohort_in_one_call_whatever_is_cached(model: FlatModule, memory) -> None:
+    cohort = blobs(150)
+    vector = model.to_vector()
+
+    def list_logits(memory: float) -> list[torch.Tensor]:
+        features = CachedFeatures(model, FeatureCache(memory=memory))
+        return [*iterate_logits(features, vector, cohort, model.layout.depth - 1)]
+
+    assert len(cohort.split_for_inference()) > 1
+    (logits,) = list_logits(memory)
+    assert logits.equal(*list_logits(0))
 
 
 def test_feature_cache_evicts_least_recently_used_at_memory_limit(
