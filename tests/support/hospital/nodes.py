@@ -18,6 +18,7 @@ import yaml
 from PIL import Image
 from typer.testing import CliRunner, Result
 
+from examples.hospital import network
 from p2pftl.core import events
 from p2pftl.core.errors import P2pftlError
 from p2pftl.hospital.membership.cards import MemberList, Members, SiteCard
@@ -47,6 +48,7 @@ MESSAGE_BYTES = 1 << 20
 # Each worker of pytest-xdist has a range of its own.
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 12
 _PORTS = cycle(range(20_000 + 1000 * _WORKER, 21_000 + 1000 * _WORKER))
+network._PORTS = _PORTS  # the example's ranges overlap for workers with close process IDs
 
 
 def find_free_port() -> int:
