@@ -17,6 +17,7 @@ from examples.hospital.pacs import TITLE, BuiltInPacs
 from examples.hospital.sites import federate
 from p2pftl.hospital.consortium.experiments import select_experiment
 from p2pftl.hospital.membership.site import open_site
+from tests.support.cases import slow, sweep
 from tests.support.hospital.pacs_sites import (
     ALONE,
     HELD_OUT,
@@ -29,7 +30,7 @@ from tests.support.hospital.pacs_sites import (
 )
 from tests.support.hospital.tap import ARMED_FILE, KILL_FILE, LEARN
 
-STUDIES, KILLS, STUDIES_PER_LIFE = 200, 20, 8
+STUDIES, STUDIES_PER_LIFE = 200, 8
 RECEIVE = "p2pftl.hospital.pacs.intake.reception:IncomingDicomHandler.store"
 # function, most calls before the kill, whether it counts from the return, longest delay in s
 MOMENTS = [
@@ -71,14 +72,14 @@ def send_until_killed(site: WatchedSite, objects: list[Dataset]) -> list[Dataset
     return objects[max(len(objects) - len(left) - 1, 0) :] if left else objects[-1:]
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("kills", [slow(len(MOMENTS)), sweep(20)])
 def test_repeated_node_kills_neither_lose_nor_duplicate_studies_or_predictions(
-    tmp_path: Path, tap: Tap
+    tmp_path: Path, tap: Tap, kills: int
 ) -> None:
     site, studies = WatchedSite(tmp_path / "north", "ct-01", "CT01"), scan_patients("CT01", STUDIES)
     pacs, chance = CountingPacs(tmp_path / "pacs", [], site.address), random.Random(37)
     pacs.sends, left, sent = Counter(), list[Dataset](), 0
-    first, *others = (MOMENTS * KILLS)[:KILLS]  # the first life lasts until a model answers
+    first, *others = (MOMENTS * kills)[:kills]  # the first life lasts until a model answers
     with pacs:
         site.create(answers=pacs.address)
         site.write_labels(get_labels(studies))
@@ -87,7 +88,7 @@ def test_repeated_node_kills_neither_lose_nor_duplicate_studies_or_predictions(
             target, calls, at_return, delay = moment
             order = target, chance.randint(1, calls), at_return, chance.uniform(0, delay)
             (tap.folder / KILL_FILE).write_text(json.dumps(order))
-            due = STUDIES - STUDIES_PER_LIFE * (KILLS - life)
+            due = STUDIES - STUDIES_PER_LIFE * (kills - life)
             new = [data for study in studies[sent:due] for data in study.objects]
             with site.run_node(federation):
                 wait_until(lambda: is_listening(site.address.port), "the receiver")

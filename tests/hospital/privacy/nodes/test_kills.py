@@ -14,6 +14,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.gossip_lda.contributor_flags import SLOT_LENGTH
 from p2pftl.gossip_lda.record import DenseRecord, add_records
 from p2pftl.hospital.node.view import read_view
+from tests.support.cases import slow, sweep
 from tests.support.hospital.federations import join_and_seal
 from tests.support.hospital.privacy_sites import (
     PrivateSite,
@@ -25,7 +26,7 @@ from tests.support.hospital.privacy_sites import (
 from tests.support.hospital.releases import check_releases
 from tests.support.hospital.watched import KILL_FILE, MOMENTS
 
-KILLS, PATIENTS_PER_BATCH = 20, 15
+PATIENTS_PER_BATCH = 15
 LONGEST_DELAY_S = 0.4  # about the rest of the sum, and the round after it
 
 
@@ -57,9 +58,9 @@ def kill_in_a_sum(sites: Sequence[PrivateSite], victim: PrivateSite, *order: obj
     assert node.returncode == -signal.SIGKILL
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("delays", [slow([0], id="once"), sweep([0, 0, 1, 1], id="often")])
 def test_node_kills_in_secure_aggregation_cause_no_double_or_unaccounted_release(
-    sites: list[PrivateSite],
+    sites: list[PrivateSite], delays: list[int]
 ) -> None:
     for site in sites:
         site.create(answers=None)
@@ -69,13 +70,11 @@ def test_node_kills_in_secure_aggregation_cause_no_double_or_unaccounted_release
         join_and_seal(site.home, federation.file, federation.fingerprint, "--continuous")
         site.start(federation)
     chance = random.Random(50)
-    # Each moment twice at once, and twice a little later.
+    # Each moment at once, or a little later.
     orders = [
-        (m, is_late * chance.uniform(0, LONGEST_DELAY_S))
-        for m in MOMENTS
-        for is_late in (0, 0, 1, 1)
+        (m, is_late * chance.uniform(0, LONGEST_DELAY_S)) for m in MOMENTS for is_late in delays
     ]
-    for order in chance.sample(orders, KILLS):
+    for order in chance.sample(orders, len(orders)):
         kill_in_a_sum(sites, victim := chance.choice(sites), *order)
         victim.start(federation)
         victim.wait("the sum to complete without new patients", lambda: has_no_open_sum(sites))
@@ -89,7 +88,7 @@ def test_node_kills_in_secure_aggregation_cause_no_double_or_unaccounted_release
         site.running.close()
 
     released = check_releases(sites)
-    assert len(released.totals) >= KILLS // 2
+    assert len(released.totals) >= len(orders) // 2
     totals = [released.totals[roster] for roster in sorted(released.totals, key=lambda r: r.key)]
     batches = [DenseRecord(total[: -SLOT_LENGTH * len(sites)], classes=2) for total in totals]
     summed = add_records(batches, [1.0] * len(batches))

@@ -154,6 +154,7 @@ def test_secure_aggregation_of_test_scores_waits_for_site_offline_at_each_stage(
     assert len({next(site.folder.glob(public_model)).read_bytes() for site in four_sites}) == 1
 
 
+@pytest.mark.sweep
 def test_site_opting_out_during_secure_aggregation_wastes_no_privacy_budget(
     four_sites: list[PrivateSite], federation: Federation
 ) -> None:
@@ -187,6 +188,7 @@ def test_runs_end_without_declined_member_and_complete_the_sum_after_its_return(
 
 
 @pytest.mark.parametrize("stays", [True, False], ids=["too few", "only relay leaves"])
+@pytest.mark.sweep
 def test_decline_before_any_roster_ends_the_runs_at_no_cost(
     stays: bool, four_sites: list[PrivateSite], tmp_path: Path
 ) -> None:
@@ -218,6 +220,7 @@ def test_decline_before_any_roster_ends_the_runs_at_no_cost(
 
 
 @pytest.mark.parametrize("returns", [True, False], ids=["node returns", "node stays off"])
+@pytest.mark.sweep
 def test_decline_between_the_sums_of_three_sites_does_not_block_the_end(
     returns: bool, four_sites: list[PrivateSite], tmp_path: Path
 ) -> None:
@@ -236,6 +239,7 @@ def test_decline_between_the_sums_of_three_sites_does_not_block_the_end(
     assert east.count_booked() == paid
 
 
+@pytest.mark.sweep
 def test_secure_aggregation_waits_for_unready_site_until_organiser_excludes_it(
     four_sites: list[PrivateSite], federation: Federation
 ) -> None:
@@ -255,6 +259,7 @@ def test_secure_aggregation_waits_for_unready_site_until_organiser_excludes_it(
     check_one_sum(four_sites, payers=[north, south, east])
 
 
+@pytest.mark.sweep
 def test_removing_site_during_secure_aggregation_aborts_without_resending_data(
     four_sites: list[PrivateSite], federation: Federation
 ) -> None:
@@ -268,6 +273,7 @@ def test_removing_site_during_secure_aggregation_aborts_without_resending_data(
 
 
 @pytest.mark.parametrize("knows_release", [True, False], ids=["lacks total", "lacks release"])
+@pytest.mark.sweep
 def test_machine_lost_between_the_sums_of_three_sites_does_not_block_the_end(
     knows_release: bool, four_sites: list[PrivateSite], tmp_path: Path
 ) -> None:
