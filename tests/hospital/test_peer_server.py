@@ -22,7 +22,7 @@ from p2pftl.hospital.network.remote import RequestFailed, SiteHttpClient
 from p2pftl.hospital.network.spool import MAX_FILES_PER_PAIR, QUOTA_MESSAGES
 from p2pftl.hospital.network.status import MAX_SWAP_BYTES, SiteStatus
 from p2pftl.hospital.network.transport_state import MAX_PIECE_BYTES, TransportState
-from tests.support.cases import slow
+from tests.support.cases import sweep
 from tests.support.hospital.nodes import FINGERPRINT, MESSAGE_BYTES, Sites, make_id, wait_until
 from tests.support.hospital.peer_requests import ask, make_head
 from tests.support.waiting import NEVER, PATIENCE
@@ -350,7 +350,7 @@ class _Raw:
 _Raw.__name__ = SiteStatus.__name__
 
 
-@pytest.mark.parametrize("requests", [300, slow(20_000)])
+@pytest.mark.parametrize("requests", [300, sweep(20_000)])
 @pytest.mark.slow
 def test_fuzzed_gateway_requests_cause_no_server_errors_or_stray_files(
     sites: Sites, requests: int
