@@ -23,10 +23,11 @@ import p2pftl
 from examples.hospital.cohorts import CLASSES, LABELLED_PATIENTS, SMALL_SITE, write_cohorts
 
 SITES = (SMALL_SITE, "north", "south")
+PRIVACY = {"epsilon": 3}
 METHOD = {
     "rounds": 3,
     "method": "gossip_lda",
-    "privacy": {"epsilon": 3, "randomness": "seed"},
+    "privacy": PRIVACY,
     "secure_aggregation": {},
 }
 SYNTHETIC_DATA = {"use": "dicom", "classes": list(CLASSES), "validation": 0.1}
@@ -104,6 +105,7 @@ def measure_seed(consortium: Consortium, seed: int, folder: Path) -> dict[str, A
     scenario = METHOD | {
         "name": "three-hospitals",
         "seed": seed,
+        "privacy": PRIVACY | {"randomness": "seed"},  # so that the table can be repeated
         "topology": {"use": "complete", "names": sorted(SITES)},
         "data": {**consortium.data, "manifest": str(manifest), "split": "site"},
         "model": consortium.model,

@@ -234,7 +234,7 @@ def test_federation_code_runs_only_after_allowlisting_and_consent(federated_site
         slow({"rounds": 99}, codes.INVALID_FEDERATION),  # not what the operator was shown
         ({"topology": {"use": "line", "twins": 3}}, codes.INVALID_FEDERATION),
         slow({"model": {"backbone": "squeezenet1_1"}}, codes.INVALID_FEDERATION),
-        slow({"algorithm": "scaffold"}, codes.INVALID_FEDERATION),
+        slow({"algorithm": "scaffold", "aggregator": "weighted_mean"}, codes.INVALID_FEDERATION),
     ],
 )
 def test_site_rejects_unsafe_or_undisclosed_settings_signed_by_organiser(
