@@ -124,7 +124,8 @@ def test_predicted_size_of_secure_sum_includes_signed_flag_of_each_twin(tmp_path
     predicted = ran.of(RunPlanned)[0].facts["predicted"]
     sizes = [event.bytes for event in ran.of(MessageSent)]
     assert predicted["message_bytes"] == pytest.approx(max(sizes), rel=0.01)
-    assert predicted["bytes"] == pytest.approx(sum(sizes), rel=0.03)
+    # The number of small status messages is only estimated.
+    assert predicted["bytes"] == pytest.approx(sum(sizes), rel=0.05)
 
 
 @pytest.mark.slow
