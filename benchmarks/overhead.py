@@ -33,7 +33,6 @@ from torch.utils.data import TensorDataset
 
 import p2pftl
 from p2pftl.core.events import RoundDone
-from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 
 JOBS = ("head", "head-ray", "gossip", "fedavg")
@@ -105,7 +104,6 @@ def _list_options(rounds: int, executor: str, out: Path) -> dict[str, Any]:
 
 def run_job(job: str, out: Path) -> float:
     """Run a job in this process, and return the seconds of one twin's round."""
-    tune_own_process()  # as the command line does
     if job.startswith("head"):
         run_head("ray" if job == "head-ray" else "local", out)
     else:
