@@ -4,6 +4,7 @@ import asyncio
 import errno
 import gc
 import socket
+import ssl
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -12,6 +13,7 @@ from urllib.parse import urlsplit
 
 import psutil
 import pytest
+from aiohttp import web
 
 from p2pftl.hospital.connections import MAX_WAITING_CONNECTIONS, UnauthenticatedConnections
 from p2pftl.hospital.membership.certificates import make_tls_context
@@ -98,6 +100,24 @@ def test_gateway_keeps_slow_tls_handshake_during_connection_flood(
             assert count_open(sluggish) == 1
 
     asyncio.run(check())
+
+
+@pytest.mark.parametrize("greeting", [b"", TLS_BEGINNING], ids=["silent", "half a handshake"])
+def test_listener_that_stops_at_any_moment_closes_all_that_it_accepted(
+    port: int, greeting: bytes
+) -> None:
+    async def count_left_open(turns: int) -> int:
+        server = web.Server(lambda request: None)
+        accepting = listener.Listener(server, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        accepting.listen("127.0.0.1", port)
+        with flood(port, 8, greeting):
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            await accepting.stop_accepting()
+            await accepting.close_connections()
+            return len(listener.list_open_sockets(accepting._connections))
+
+    assert [asyncio.run(count_left_open(turns)) for turns in range(12)] == [0] * 12
 
 
 @pytest.mark.parametrize("greeting", [b"", TLS_BEGINNING], ids=["silent", "half a handshake"])

@@ -67,7 +67,6 @@ class Listener:
 
     async def stop_accepting(self) -> None:
         """Close the ports, and the connections that have not passed the handshake."""
-        await asyncio.sleep(0)  # a task that has not begun would not close its connection
         while self._tasks:
             for task in self._tasks:
                 task.cancel()
@@ -80,7 +79,8 @@ class Listener:
         await close_sockets(self._connections)
 
     def _start(self, work: Coroutine[None, None, None]) -> None:
-        task = asyncio.create_task(work)
+        # A task that is cancelled before it has begun would not close its connection.
+        task = asyncio.create_task(work, eager_start=True)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
