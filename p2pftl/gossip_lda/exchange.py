@@ -47,8 +47,9 @@ from p2pftl.learning.lda.class_statistics import choose_temperature
 from p2pftl.twin import io
 from p2pftl.twin.absence import Role
 from p2pftl.twin.checkpoint import EMPTY_VECTOR
+from p2pftl.twin.outbox import NO_PAYLOAD
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
-from p2pftl.twin.twin import NO_PAYLOAD, Twin
+from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import Exchange
 
 EQUIVOCATION = "it signed two records of one version"
@@ -230,7 +231,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         current = twin.get_round()
         if not missing or current.number + 1 < twin.settings.rounds:
             return False
-        receivers, _, _ = twin.find_partners(current.number)
+        receivers, _, _ = twin.inbox.find_partners(current.number)
         unreachable = missing.intersection(receivers) - current.arrival_times.keys()
         basis = self.calibration.compute_basis(self.store, is_final=True)
         neighbours = (

@@ -60,7 +60,7 @@ def install_shared_head(
     if not temperatures:
         validation = estimator.statistics.pool_bags(estimator.statistics.site.validation)
         temperatures = [*map(calibrate_locally, heads, validation, strict=True)]
-    twin.set_vector(learner.write_heads(vector, heads, temperatures))
+    twin.model.set_vector(learner.write_heads(vector, heads, temperatures))
     return SharedHead(heads, temperatures, total, digest.hexdigest()[:16], estimator)
 
 
@@ -84,7 +84,7 @@ def install_site_head(
     blocks = shared.estimator.fit_site_heads(shared.total, peers)
     heads = [block.head or shared.heads[k] for k, block in enumerate(blocks)]
     temperatures = [block.temperature or shared.temperatures[k] for k, block in enumerate(blocks)]
-    twin.set_vector(learner.write_heads(twin.vector, heads, temperatures))
+    twin.model.set_vector(learner.write_heads(twin.vector, heads, temperatures))
     twin.emit(
         events.PeersWeighted(
             t=now,

@@ -175,7 +175,8 @@ def _time_round(admission: AdmittedSite, name: str, plan: Plan) -> Iterator[Chec
     assert isinstance(twin, Twin)
     twin.handle(0.0, protocol_io.RoundDue())
     began = time.monotonic()
-    outcome = twin.train()
+    job = twin.work.describe_training()
+    outcome = job and job.run()
     seconds = time.monotonic() - began
     if isinstance(outcome, P2pftlError):
         yield CheckResult(name, f"one round of training diverged: {outcome.problem}", "FAILED")

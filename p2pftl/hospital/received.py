@@ -205,7 +205,7 @@ class PacsTwinFactory:
         elif scenario.sends_statistics_once and scenario.secure_aggregation:
             batch_patients = 1  # a sum without noise needs no seal, but waits for a pull too
         store = self.site.open_store()
-        twin.device_link = LiveScannerLink(
+        link = LiveScannerLink(
             name,
             store,
             read,
@@ -215,8 +215,9 @@ class PacsTwinFactory:
             is_private=is_private,
             batch_patients=batch_patients,
         )
+        twin.change_data(link, twin.description)
         # A twin has no `close`: it lives as long as its actor, or until a new one replaces it.
-        weakref.finalize(twin.device_link, store.close)
+        weakref.finalize(link, store.close)
         return twin
 
     def _make_factory(self, name: str, shard: Shard) -> ParticipantFactory:

@@ -19,6 +19,7 @@ from p2pftl.topology.uplink import QUEUE_TYPES, SendQueue
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import CHECKPOINT_TYPES, PeerCheckpoint
 from p2pftl.twin.cloud import Cloud
+from p2pftl.twin.jobs import ScoringJob
 from p2pftl.twin.sealing import Sealer
 from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader, PlainMessage
 from p2pftl.twin.transport.wire_format import Message
@@ -79,7 +80,7 @@ class SimulatedParticipant:
     @property
     def training_ends_at(self) -> float | None:
         """The virtual end time of the pending local training, None if there is none to run."""
-        if self.twin is None or self.twin.started_training is None or self._computed:
+        if self.twin is None or self.twin.work.started is None or self._computed:
             return None
         return self.event_queue.next_time_of(QueueEventKind.TRAINED)
 
@@ -139,7 +140,7 @@ class SimulatedParticipant:
                 self._feed(t, io.Deadline(content))
             else:
                 self._feed(t, io.RoundDue())
-                if self.twin and self.twin.started_training:
+                if self.twin and self.twin.work.started:
                     break
         return self._build_step_result(round_done=self.peer.completed > completed)
 
@@ -149,7 +150,9 @@ class SimulatedParticipant:
         An executor may call this early, to train several twins in parallel.
         """
         assert self.twin is not None
-        self._computed = self._computed or io.TrainingEnded(self.twin.train())
+        if self._computed is None:
+            job = self.twin.work.describe_training()
+            self._computed = io.TrainingEnded(job and job.run())
         return self._computed
 
     def save_checkpoint(self) -> ParticipantCheckpoint:
@@ -187,6 +190,9 @@ class SimulatedParticipant:
                         self._set_timer(output)
                     case io.StartTraining():
                         self._start_training(t, output)
+                    case ScoringJob():
+                        inputs.append(scored := io.ScoringEnded(output, output.run()))
+                        self._events += scored.events
                     case _:
                         self._events.append(output)
 
@@ -223,7 +229,7 @@ class SimulatedParticipant:
     @property
     def _min_training_time(self) -> float:
         """The least time from the start of the twin's next round to its messages."""
-        may_skip_training = self.twin and self.twin.attendance.late_training
+        may_skip_training = self.twin and self.twin.absence.attendance.late_training
         return MIN_TRAINING_TIME if may_skip_training else self._first_training_time
 
     def _compute_time(self, samples: float) -> float:

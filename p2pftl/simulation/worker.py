@@ -310,11 +310,11 @@ class Worker:
         Raises:
             KeyError: if `name` is the cloud, which has no parameters
         """
-        return self._get_twin(name).scored_model.vector
+        return self._get_twin(name).work.scored_model.vector
 
     def best_vector(self, name: str) -> Vector | None:
         """Return the parameters of a twin's best model, None if it has none."""
-        return self._get_twin(name).best_vector
+        return self._get_twin(name).model.best_vector
 
     def query_models[T](self, name: str, query: ModelQuery[T]) -> list[T]:
         """Evaluate `query` on the twin's final and best models."""
@@ -329,8 +329,8 @@ class Worker:
 
 def query_twin_models[T](twin: Twin, query: ModelQuery[T]) -> list[T]:
     """Evaluate `query` on a twin's final model and, if requested and available, its best."""
-    last = twin.scored_model.vector
-    best = twin.best_vector if query.with_best else None
+    last = twin.work.scored_model.vector
+    best = twin.model.best_vector if query.with_best else None
     data = twin.get_data()
     with use_threads(twin.settings.threads):
         result = query.compute(twin.task, last, data)

@@ -74,20 +74,23 @@ sleeping twin cannot notice a lost call or a failed cloud, so with faults it lis
 
 import math
 from collections.abc import Iterable, Sequence, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum, auto
-from typing import Protocol
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from p2pftl.core import events
 from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges, scatter_ranges
-from p2pftl.learning.interfaces import Task
-from p2pftl.topology.graph import CLOUD, Topology
-from p2pftl.twin.interfaces import DeviceStatus, SharedModel
+from p2pftl.topology.graph import CLOUD
+from p2pftl.twin.interfaces import DeviceStatus
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader
+
+if TYPE_CHECKING:
+    from p2pftl.twin.twin import Twin
+    from p2pftl.twin.twin_parts import ScannerLink
 
 
 class Role(IntEnum):
@@ -154,17 +157,22 @@ NO_REPLY = -1
 class AbsenceRule:
     """Give one twin its role in each round, and keep its `Attendance` up to date.
 
-    Args:
-        handles_roles: see `Exchange`
-
     Attributes:
         reported: the cause in the twin's last `RoleChanged` event
     """
 
-    def __init__(self, twin: AbsenceHost, *, handles_roles: bool) -> None:
+    def __init__(self, twin: Twin) -> None:
         self._twin = twin
-        self._handles_roles = handles_roles
+        self.attendance = Attendance()
         self.reported = Cause.PRESENT
+
+    @property
+    def shares_through_exchange(self) -> bool:
+        """Whether the exchange sends this round's messages, and not the twin its mere header."""
+        current = self._twin.get_round()
+        return current.degree > 0 and (
+            current.role.sends_model or self._twin.exchange.handles_roles
+        )
 
     def apply(self, cause: Cause) -> None:
         """Give the twin the role of `cause` for this round, unless it has a later one."""
@@ -185,28 +193,28 @@ class AbsenceRule:
                 )
             )
 
-    def sleep_unless_needed(self) -> bool:
-        """Skip to the round of the cloud's last call. Return whether the twin sleeps instead."""
+    def skip_unneeded_rounds(self) -> int:
+        """Return the twin's next round that the cloud needs. Without a call, it falls asleep."""
         twin = self._twin
-        attendance = twin.attendance
-        if twin.settings.is_awake(twin.name, twin.completed):
-            return False
-        attendance.is_asleep = attendance.called_round < twin.completed
-        twin.completed = max(twin.completed, attendance.called_round)
-        return attendance.is_asleep
+        attendance = self.attendance
+        is_awake = twin.settings.is_awake(twin.name, twin.completed)
+        attendance.is_asleep = not is_awake and attendance.called_round < twin.completed
+        return twin.completed if is_awake else max(twin.completed, attendance.called_round)
 
-    def record_call(self, round: int) -> bool:
-        """Record that the cloud awaits an upload in `round`. Return whether this wakes the twin."""
+    def follow_call(self, call: ReceivedUpdate) -> int | None:
+        """Record that the cloud awaits an upload. If this wakes the twin, return its next round."""
         twin = self._twin
         settings = twin.settings
-        attendance = twin.attendance
-        round = min(round, settings.rounds - settings.fine_tune - 1)
+        attendance = self.attendance
+        current = twin.current_round
+        if current and current.is_upload_lost and current.number < call.header.round:
+            current.cloud_reply = current.cloud_reply or call  # the cloud has moved on
+        round = min(call.header.round, settings.rounds - settings.fine_tune - 1)
         attendance.called_round = round - round % settings.rounds_per_upload
         if not attendance.is_asleep:
-            return False
+            return None
         attendance.is_asleep = False
-        twin.completed = max(twin.completed, attendance.called_round)
-        return True
+        return max(twin.completed, attendance.called_round)
 
     def start_round(self, *, has_update: bool) -> None:
         """Choose the role before training, and record any rounds that the twin has skipped."""
@@ -215,12 +223,12 @@ class AbsenceRule:
         current = twin.get_round()
         skipped = current.number - twin.completed
         if skipped or not has_update or not settings.has_exchange(current.number):
-            twin.attendance.late_training = None
+            self.attendance.late_training = None
         if settings.is_absent(twin.name, current.number):
             self.apply(Cause.RETURNING if self._prepares_return(current.number) else Cause.ABSENT)
         elif not has_update:
             self.apply(Cause.NO_UPDATE)
-        elif late := twin.attendance.late_training:
+        elif late := self.attendance.late_training:
             self.apply(Cause.SLOW)
             current.head_start = late.seconds
         # Other roles are reported after the training, when all causes so far are known.
@@ -237,7 +245,7 @@ class AbsenceRule:
         """
         twin = self._twin
         current = twin.get_round()
-        attendance = twin.attendance
+        attendance = self.attendance
         seconds = t - current.started_at
         is_slow = current.has_trained and can_be_late(twin.settings, seconds)
         if late := attendance.late_training:
@@ -245,21 +253,52 @@ class AbsenceRule:
             current.has_trained = True
             if twin.settings.aggregator.merges:  # otherwise the model still holds the training
                 values = late.rebase(twin.vector, twin.task.layout)
-                twin.set_vector(scatter_ranges(twin.vector, late.ranges, values))
+                twin.model.set_vector(scatter_ranges(twin.vector, late.ranges, values))
             twin.emit(events.TrainingCarriedOver(t=t, twin=twin.name, round=current.number))
         elif is_slow and not attendance.was_offline:
             trained = twin.shared_model.vector
-            attendance.late_training = LateTraining(twin.shared_ranges, start, trained, seconds)
+            attendance.late_training = LateTraining(
+                twin.model.shared_ranges, start, trained, seconds
+            )
         is_outdated = is_overtaken and attendance.was_offline
         if is_outdated and twin.settings.aggregator.requires_every_update:
             self._fall_behind(1)  # its peers would merge the outdated update
         if attendance.is_behind and current.has_trained:
             self.apply(Cause.BEHIND)
 
+    def read_device_status(self, t: float, device: ScannerLink[Any]) -> None:
+        """Take the status for this round's messages, and sit out if the scanner is not trusted."""
+        twin = self._twin
+        current = twin.get_round()
+        current.device_status = device.device_status
+        if reason := device.withholding_reason:
+            self.apply(Cause.QUARANTINED)
+            current.device_status = replace(current.device_status, quality=0.0)
+            twin.emit(
+                events.UpdateWithheld(t=t, twin=twin.name, round=current.number, reason=reason)
+            )
+
+    def finish_upload(self, t: float) -> None:
+        """If the upload was lost, wait only as long as needed not to get ahead of the others."""
+        twin = self._twin
+        current = twin.get_round()
+        if CLOUD in current.arrival_times or current.cloud_reply:
+            return
+        if current.expected_senders or not twin.settings.pace.lockstep:
+            current.cloud_deadline = -math.inf
+            twin.emit(events.CloudMissed(t=t, twin=twin.name, round=current.number))
+        elif not self.attendance.awaits_cloud:
+            usual_end = current.started_at + twin.settings.cloud_round_time
+            current.cloud_deadline = min(current.cloud_deadline, usual_end)
+
+    def forget_late_training(self) -> None:
+        """Make sure that the last training is not sent again."""
+        self.attendance.late_training = None
+
     def expect_partners(self, senders: Sequence[str]) -> None:
         """Decide which of the round's senders to wait for, once the twin has all its receipts."""
         current = self._twin.get_round()
-        silences = self._twin.attendance.silences
+        silences = self.attendance.silences
         reachable = senders
         if not current.directed:
             # A partner whose message is in time here closes its round at most one deadline later.
@@ -277,16 +316,16 @@ class AbsenceRule:
         """Continue in `round`, which the partners have reached or closed without the twin."""
         twin = self._twin
         current = twin.get_round()
-        is_outdated = round > current.number or twin.attendance.late_training is not None
+        is_outdated = round > current.number or self.attendance.late_training is not None
         # An exchange that handles the roles gives every twin a common result anyway.
-        if is_outdated and not self._handles_roles:
+        if is_outdated and not twin.exchange.handles_roles:
             self.apply(Cause.BEHIND)
         current.number = round
         current.is_late = True
 
     def record_cloud_model(self, number: int) -> None:
         """Record that the twin has taken the model in the cloud's message `number`."""
-        attendance = self._twin.attendance
+        attendance = self.attendance
         if attendance.cloud_misses:
             self.apply(Cause.BEHIND)
         attendance.cloud_reply = number
@@ -296,7 +335,7 @@ class AbsenceRule:
         """Record whether the twin has the current model; see `Twin.finish_round`."""
         twin = self._twin
         current = twin.get_round()
-        attendance = twin.attendance
+        attendance = self.attendance
         has_model = received > 0 or current.takes_cloud_model
         attendance.cloud_misses += current.upload_number >= 0 and not current.takes_cloud_model
         if has_model:
@@ -323,9 +362,9 @@ class AbsenceRule:
     def record_downtime(self) -> None:
         """Fall behind after an outage, unless peers can refuse an outdated update by its round."""
         twin = self._twin
-        twin.attendance.was_offline = True
-        twin.attendance.is_asleep = False
-        twin.attendance.late_training = None
+        self.attendance.was_offline = True
+        self.attendance.is_asleep = False
+        self.attendance.late_training = None
         if twin.settings.aggregator.requires_every_update or not twin.settings.pace.lockstep:
             self._fall_behind(ASYNCHRONOUS_TRIES)
 
@@ -350,8 +389,8 @@ class AbsenceRule:
         # Nobody takes a lone twin's model for a secure sum, and its silence would abort the sum.
         if settings.secure_aggregation:
             return
-        twin.attendance.lone_rounds += 1
-        if twin.attendance.is_alone:
+        self.attendance.lone_rounds += 1
+        if self.attendance.is_alone:
             usual_end = current.started_at + LONE_SLOWDOWN * settings.peer_round_time
             current.lone_until = min(current.closes, usual_end)
 
@@ -362,7 +401,7 @@ class AbsenceRule:
             limit = len(twin.settings.everyone) - 1
             if not twin.settings.pace.lockstep:
                 limit = max(limit, ASYNCHRONOUS_TRIES)
-            twin.attendance.tries = min(twin.attendance.tries + rounds, limit)
+            self.attendance.tries = min(self.attendance.tries + rounds, limit)
 
     @property
     def _takes_peer_models(self) -> bool:
@@ -371,7 +410,7 @@ class AbsenceRule:
         if settings.partners.chooses_none:
             return False
         if settings.exchange:
-            return bool(self._twin.shared_ranges)
+            return bool(self._twin.model.shared_ranges)
         return settings.pace.catch_up or not settings.pace.lockstep
 
     def _prepares_return(self, round: int) -> bool:
@@ -398,7 +437,7 @@ class AbsenceRule:
         twin = self._twin
         if twin.settings.partners.is_fixed or not twin.settings.pace.lockstep:
             return False
-        _, senders, _ = twin.find_partners(round)
+        _, senders, _ = twin.inbox.find_partners(round)
         return not senders and bool(twin.topology.in_neighbours(twin.name, round))
 
 
@@ -471,30 +510,6 @@ class RoundState:
     def is_upload_lost(self) -> bool:
         """Whether the twin's upload to the cloud was reported lost."""
         return self.sent and self.upload_number >= 0 and CLOUD not in self.arrival_times
-
-
-class AbsenceHost(Protocol):
-    """The interface that `Twin` provides to its `AbsenceRule`."""
-
-    name: str
-    task: Task
-    settings: ProtocolSettings
-    topology: Topology
-    attendance: Attendance
-    completed: int
-    shared_model: SharedModel
-    shared_ranges: Ranges
-
-    @property
-    def vector(self) -> Vector: ...
-
-    def set_vector(self, vector: Vector) -> None: ...
-
-    def get_round(self) -> RoundState: ...
-
-    def find_partners(self, round: int) -> tuple[tuple[str, ...], tuple[str, ...], bool]: ...
-
-    def emit(self, output: events.Event) -> None: ...
 
 
 def has_left(settings: ProtocolSettings, twin: str, round: int) -> bool:

@@ -2,37 +2,17 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Protocol
+from functools import partial
+from typing import TYPE_CHECKING
 
 from p2pftl.core.params import Vector
-from p2pftl.learning.interfaces import AlgorithmState, CurrentData, LocalTrainingResult, Task
-from p2pftl.twin.absence import Attendance, Role, RoundState
+from p2pftl.learning.interfaces import AlgorithmState, CurrentData, LocalTrainingResult
+from p2pftl.twin.absence import Role
 from p2pftl.twin.checkpoint import ModelDelta
-from p2pftl.twin.settings import ProtocolSettings
 
 if TYPE_CHECKING:
     from p2pftl.learning.tasks.algorithm_session import AlgorithmSession
-
-
-class AlgorithmHost(Protocol):
-    """The interface of a twin that is needed to run its local training algorithms.
-
-    `Twin` provides it to its `AlgorithmRunner`.
-    """
-
-    task: Task
-    settings: ProtocolSettings
-    completed: int
-    attendance: Attendance
-
-    @property
-    def vector(self) -> Vector: ...
-
-    def set_vector(self, vector: Vector) -> None: ...
-
-    def get_round(self) -> RoundState: ...
-
-    def get_data(self) -> CurrentData: ...
+    from p2pftl.twin.twin import Twin
 
 
 class AlgorithmRunner:
@@ -43,29 +23,45 @@ class AlgorithmRunner:
     The algorithms, if there are any, are those of `ProtocolSettings.algorithms`.
     """
 
-    def __init__(self, twin: AlgorithmHost) -> None:
+    def __init__(self, twin: Twin) -> None:
         self._twin = twin
         self._algorithms = twin.settings.algorithms
         self._stale_weight = 0.0
         self.state = AlgorithmState()
 
-    def run_training(
-        self,
-        train: Callable[[CurrentData], LocalTrainingResult | None],
-        round: int,
-        data: CurrentData,
-    ) -> LocalTrainingResult | None:
-        """Run one local training with the hooks of the twin's algorithms attached.
+    def describe_session(
+        self, round: int, data: CurrentData, *, is_outdated: bool = False, **facts: object
+    ) -> Callable[[], AlgorithmSession] | None:
+        """Return a function that opens a session of the algorithms, or None if there are none.
 
-        The algorithms' state changes only in `adopt_training_state`.
+        A session leaves `state` as it is, and returns the next one.
         """
         if not self._algorithms:
-            return train(data)
-        session = self._open_session(round, data)
-        result = train(replace(data, hooks=session.hooks))
-        if result is None:
             return None
-        return session.finish_training(result)
+        from p2pftl.learning.tasks.algorithm_session import AlgorithmSession  # imports torch
+
+        twin = self._twin
+        return partial(
+            AlgorithmSession,
+            self._algorithms,
+            self.state,
+            twin.task,
+            twin.vector,
+            round,
+            data,
+            twins=len(twin.settings.everyone),
+            skipped_rounds=max(round - twin.completed, int(is_outdated)),
+            **facts,
+        )
+
+    def record_masked_values(self, values: Vector, round: int) -> None:
+        """Note the lasting values that the twin has put into a round's secure sum."""
+        self.state = replace(self.state, masked=values, masked_round=round)
+
+    def confirm_masked_values(self, round: int) -> None:
+        """Record that the cloud has counted the lasting values that were masked in `round`."""
+        if self.state.masked is not None and self.state.masked_round == round:
+            self.state = replace(self.state, counted=self.state.masked, masked=None)
 
     def adopt_training_state(self, result: LocalTrainingResult, t: float) -> None:
         """Keep the algorithm state, such as control variates, from a finished local training.
@@ -103,17 +99,18 @@ class AlgorithmRunner:
         if not (has_changed and any(one.overrides("after_merge") for one in self._algorithms)):
             return
         stale_weight = None if twin.settings.pace.lockstep else self._stale_weight
-        has_trained_behind = current.has_trained and twin.attendance.is_behind
-        session = self._open_session(
+        has_trained_behind = current.has_trained and twin.absence.attendance.is_behind
+        open_session = self.describe_session(
             current.number,
             twin.get_data(),
             is_outdated=current.role is Role.CATCHES_UP or has_trained_behind,
             has_merged=has_merged,
             stale_weight=stale_weight,
         )
-        vector, self.state = session.finish_merge()
+        assert open_session is not None
+        vector, self.state = open_session().finish_merge()
         if vector is not None:
-            twin.set_vector(vector)
+            twin.model.set_vector(vector)
 
     def apply_personal_weights(self, model: ModelDelta) -> ModelDelta:
         """Return the model with the twin's personal weights, if it has any."""
@@ -130,21 +127,3 @@ class AlgorithmRunner:
         """Return the number of samples by which peers should weight the twin's model."""
         is_equal = any(algorithm.weights_twins_equally for algorithm in self._algorithms)
         return min(samples, 1) if is_equal else samples
-
-    def _open_session(
-        self, round: int, data: CurrentData, *, is_outdated: bool = False, **facts: object
-    ) -> AlgorithmSession:
-        from p2pftl.learning.tasks.algorithm_session import AlgorithmSession  # imports torch
-
-        twin = self._twin
-        return AlgorithmSession(
-            self._algorithms,
-            self.state,
-            twin.task,
-            twin.vector,
-            round,
-            data,
-            twins=len(twin.settings.everyone),
-            skipped_rounds=max(round - twin.completed, int(is_outdated)),
-            **facts,
-        )

@@ -43,8 +43,9 @@ from p2pftl.twin.cloud_interfaces import (
 )
 from p2pftl.twin.endpoint import Endpoint
 from p2pftl.twin.interfaces import Bytes, DeviceStatus
+from p2pftl.twin.jobs import drop_non_finite_scores
 from p2pftl.twin.lasting_values import find_lasting_ranges, read_values, replace_values
-from p2pftl.twin.merging import drop_non_finite_scores, filter_uploads
+from p2pftl.twin.merging import filter_uploads
 from p2pftl.twin.messaging import make_message_number
 from p2pftl.twin.security.keys import ParticipantKeys
 from p2pftl.twin.settings import ProtocolSettings
@@ -148,6 +149,10 @@ class Cloud:
         self.settings = replace(self.settings, rounds=rounds)
         if self.task is not None and isinstance(self.task, LastRoundAwareTask):
             self.task = self.task.with_last_round(rounds - 1)
+
+    def change_members(self, settings: ProtocolSettings) -> None:
+        """Take settings that differ in what they say about the members of a live federation."""
+        self.settings = self.endpoint.settings = settings
 
     def snapshot(self) -> memoryview:
         """Serialise the state that the cloud needs to restart after a crash."""

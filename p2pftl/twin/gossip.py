@@ -31,12 +31,14 @@ class PlainExchange(Exchange[None]):
         twin = self.twin
         delivered = len(twin.get_round().arrival_times)
         # Only now is it known which messages were lost; under push-sum the twin keeps their mass.
-        _, twin.shared_model = twin.settings.aggregator.share(
+        _, kept = twin.settings.aggregator.share(
             twin.shared_model, len(receivers), len(receivers) - delivered
         )
+        if kept is not twin.shared_model:
+            twin.set_shared_model(kept)
 
     def aggregate(self, now: float) -> None:
-        merge = ModelMerge(self.twin, now, self.twin.take_messages())
+        merge = ModelMerge(self.twin, now, self.twin.inbox.take_messages())
         merge.filter_updates()
         merge.drop_superseded_updates()
         merge.aggregate(merge.updates)

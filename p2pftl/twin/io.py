@@ -5,17 +5,16 @@ simulator and the live node are the two drivers. All times are seconds on the pe
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from p2pftl.core.errors import MessageError
 from p2pftl.core.events import Event
-from p2pftl.learning.interfaces import CachedBackbone, LocalTrainingResult, TrainingDiverged
+from p2pftl.learning.interfaces import CachedBackbone
 from p2pftl.twin.checkpoint import PeerCheckpoint
+from p2pftl.twin.jobs import ScoringJob, TrainingOutcome
 from p2pftl.twin.transport.messages import MessageHeader, PlainMessage
-
-TrainingOutcome = LocalTrainingResult | TrainingDiverged | None
-"""Result of local training; None without training samples or privacy budget."""
 
 
 @dataclass(frozen=True)
@@ -60,6 +59,17 @@ class TrainingEnded:
     """An event that hands the result of local training back to the twin."""
 
     outcome: TrainingOutcome
+
+
+@dataclass(frozen=True)
+class ScoringEnded:
+    """The events that a `ScoringJob` has returned.
+
+    A driver runs the job at once, and reports its events in its place among the outputs.
+    """
+
+    job: ScoringJob
+    events: Sequence[Event]
 
 
 @dataclass(frozen=True)
@@ -119,7 +129,9 @@ class SetTimer:
 
 @dataclass(frozen=True)
 class StartTraining:
-    """Request to call `Twin.train`, in any thread, and to reply with `TrainingEnded`.
+    """Request to run the job of `LocalWork.describe_training`, and to reply with `TrainingEnded`.
+
+    The job may run in any thread, while the twin handles other inputs.
 
     Attributes:
         samples: training samples that will be seen, repeats counted
@@ -143,10 +155,11 @@ Input = (
     | RoundDue
     | Deadline
     | TrainingEnded
+    | ScoringEnded
     | Received
     | Receipt
 )
-Output = Event | Send | SetTimer | StartTraining
+Output = Event | Send | SetTimer | StartTraining | ScoringJob
 """A driver must make a `PrivacySpent` event durable before it carries out the next `Send`."""
 
 

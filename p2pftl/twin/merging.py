@@ -1,18 +1,12 @@
-"""Steps of a merge: filter and align updates, score the model, build the events."""
+"""Steps of a merge: filter and align updates, and build the events."""
 
-import math
 from collections.abc import Iterator, Mapping, Sequence, Set
 from itertools import groupby
-from typing import Any
 
 import numpy as np
 
 from p2pftl.core.events import (
-    Event,
     Merged,
-    PredictionsRecorded,
-    Scored,
-    fits_prediction_limit,
 )
 from p2pftl.core.params import (
     ParameterLayout,
@@ -22,8 +16,6 @@ from p2pftl.core.params import (
     gather_ranges,
     scatter_ranges,
 )
-from p2pftl.learning.interfaces import CurrentData, Task
-from p2pftl.learning.torch_setup import use_threads
 from p2pftl.twin.absence import RoundState
 from p2pftl.twin.cloud_interfaces import Upload
 from p2pftl.twin.interfaces import AggregatorState, WeightedUpdate
@@ -137,59 +129,6 @@ def _list_older_updates(
         for update in older:
             if total and weights.get(sender):
                 yield sender, update.round, weights[sender] * update.model.mass / total
-
-
-def drop_non_finite_scores(scores: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace non-finite scores, which can occur under attack, by None."""
-    return {
-        key: None if isinstance(value, float) and not math.isfinite(value) else value
-        for key, value in scores.items()
-    }
-
-
-def score_twin_model(
-    name: str,
-    t: float,
-    round: int,
-    task: Task,
-    vector: Vector,
-    data: CurrentData,
-    settings: ProtocolSettings,
-    splits: Sequence[str],
-) -> Iterator[Event]:
-    """Score a twin's model on `splits`; see `Scored`.
-
-    The scores on test images also hold the metrics of the other test sets.
-
-    After the last round, also yield the predictions for each test image if the settings ask for
-    them.
-    """
-    saves_predictions = settings.save_predictions and round + 1 >= settings.rounds
-
-    def score(split: str) -> Mapping[str, Any]:
-        with use_threads(settings.threads):
-            return task.score(vector, split, data, round)
-
-    for split in splits:
-        metrics = drop_non_finite_scores(score(split))
-        predictions = metrics.pop("answers", None)
-        known = {"own": metrics.pop("own_test", None)}
-        # Add the metrics that are defined on other test sets, unless this split has no scores.
-        wanted_metrics = list(settings.metrics) if metrics else []
-        for metric in wanted_metrics:
-            if metric.test and split != "validation":
-                scores = known.get(metric.test) or score(f"{metric.test}_test")
-                metrics[metric.key] = drop_non_finite_scores(scores).get(metric.tested_key)
-            elif metric.test and metric is settings.metrics.leading:
-                metrics[metric.key] = metrics.get(metric.tested_key)  # it chooses the best model
-        if metrics:
-            yield Scored(t=t, twin=name, round=round, split=split, metrics=metrics)
-        if (
-            saves_predictions
-            and predictions
-            and fits_prediction_limit(predictions, len(settings.everyone))
-        ):
-            yield PredictionsRecorded(t=t, twin=name, round=round, **predictions)
 
 
 def filter_anomalous_updates(

@@ -44,7 +44,7 @@ References:
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
@@ -55,7 +55,6 @@ from p2pftl.twin.absence import Role, RoundState
 from p2pftl.twin.interfaces import EdgeEnd, SharedModel, WeightedUpdate
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate, keep_latest_updates
-from p2pftl.twin.transport.messages import MAX_HEADER_NUMBER, MessageHeader
 
 
 @dataclass(frozen=True)
@@ -113,54 +112,6 @@ def find_round_partners(
         return receivers, senders, True
     partners = tuple(sorted({*receivers, *senders}))
     return partners, partners, False
-
-
-def make_round_header_template(
-    kind: str,
-    t: float,
-    current: RoundState,
-    settings: ProtocolSettings,
-    layout: str,
-    ranges: Ranges,
-    mass: float,
-) -> MessageHeader:
-    """Return the header that all messages of one round have in common.
-
-    The caller fills in sender, incarnation, receiver and seq. An empty message has no ranges.
-
-    Args:
-        kind: "update" for peers, "upload" for the cloud
-        t: time of sending, virtual s
-        current: round of the sender
-        layout: digest of the model's parameter layout
-        ranges: elements of the model that the payload contains
-        mass: see `SharedModel`
-    """
-    device_status = current.device_status
-    if not current.role.sends_model:
-        ranges = ()
-        device_status = replace(device_status, quality=0.0)
-    return MessageHeader(
-        run=settings.run,
-        kind=kind,
-        sender="",
-        incarnation=0,
-        receiver="",
-        round=current.number,
-        seq=0,
-        codec=type(settings.codecs[kind]).__name__,
-        layout=layout,
-        ranges=ranges,
-        samples=max(1, current.training_samples),
-        # An attacker can raise the mass to the limit; beyond it, this twin would be refused.
-        mass=min(float(mass), MAX_HEADER_NUMBER),
-        degree=current.degree,
-        closes=float(current.closes),
-        last_merged=-1,
-        sent_at=float(t),
-        reply_to=-1,
-        device_status=device_status,
-    )
 
 
 def check_arrived_in_time(

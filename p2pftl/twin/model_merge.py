@@ -3,15 +3,13 @@
 from collections.abc import Iterator
 from dataclasses import replace
 from operator import attrgetter
-from typing import Any, Protocol
+from typing import TYPE_CHECKING
 
 from p2pftl.core import events
-from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges, weighted_sum
+from p2pftl.core.params import Vector, gather_ranges, weighted_sum
 from p2pftl.topology.graph import CLOUD
-from p2pftl.twin.absence import NO_REPLY, AbsenceHost, AbsenceRule, Role
-from p2pftl.twin.algorithm_runner import AlgorithmRunner
-from p2pftl.twin.checkpoint import ModelDelta
-from p2pftl.twin.interfaces import DecodedPayload, SharedModel, WeightedUpdate
+from p2pftl.twin.absence import NO_REPLY, Role
+from p2pftl.twin.interfaces import DecodedPayload, WeightedUpdate
 from p2pftl.twin.merging import (
     align_update_to_shared_parameters,
     build_merged_event,
@@ -20,31 +18,12 @@ from p2pftl.twin.merging import (
 )
 from p2pftl.twin.messaging import make_message_number, weight_updates
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
-from p2pftl.twin.twin_parts import Exchange
+
+if TYPE_CHECKING:
+    from p2pftl.twin.twin import Twin
 
 
-class MergeHost(AbsenceHost, Protocol):
-    """The interface that `Twin` provides for a merge."""
-
-    absence: AbsenceRule
-    algorithms: AlgorithmRunner
-    exchange: Exchange[Any]
-    model: ModelDelta
-    last_merged: dict[str, int]
-    recent_teachers: list[WeightedUpdate]
-    message_layout: ParameterLayout
-
-    @property
-    def message_ranges(self) -> Ranges: ...
-
-    def take_messages(self) -> list[ReceivedUpdate]: ...
-
-    def set_shared_model(self, merged: SharedModel) -> None: ...
-
-    def finish_round(self, t: float, received: int, *, is_left_out: bool = False) -> None: ...
-
-
-def take_current_model(twin: MergeHost, now: float) -> None:
+def take_current_model(twin: Twin, now: float) -> None:
     """End a round with the cloud's model, or else with that of the peers.
 
     A twin that sits out has neither, and so keeps its own model.
@@ -62,10 +41,10 @@ def take_current_model(twin: MergeHost, now: float) -> None:
         merge.finish(0)
 
 
-def _read_models(twin: MergeHost, now: float) -> Iterator[ReceivedUpdate]:
+def _read_models(twin: Twin, now: float) -> Iterator[ReceivedUpdate]:
     """Yield the round's messages with the model that the exchange finds in each."""
     current = twin.get_round()
-    for message in twin.take_messages():
+    for message in twin.inbox.take_messages():
         own = gather_ranges(twin.vector, message.header.ranges)
         if message.header.withheld or current.role is Role.SITS_OUT:
             yield message
@@ -84,21 +63,24 @@ def _read_models(twin: MergeHost, now: float) -> Iterator[ReceivedUpdate]:
 class ModelMerge:
     """The steps by which one round's messages change a twin's shared parameters.
 
+    The twin keeps its model until `finish`.
+
     Attributes:
         updates: the models that the twin may use, with their mixing weights
     """
 
-    def __init__(self, twin: MergeHost, now: float, messages: list[ReceivedUpdate]) -> None:
+    def __init__(self, twin: Twin, now: float, messages: list[ReceivedUpdate]) -> None:
         self._twin = twin
         self._now = now
         self._messages = messages
         self._aggregator = twin.settings.aggregator
+        self._model = twin.shared_model
         self._weights: dict[str, float] = {}
         current = twin.get_round()
         self.updates, self._unused = weight_updates(
             messages, current, twin.settings, now, self._align_update
         )
-        twin.last_merged.update({update.sender: update.round for update in self.updates})
+        twin.outbox.record_merged(self.updates)
 
     def filter_updates(self) -> None:
         """Drop and report the updates that the update filter rejects."""
@@ -110,9 +92,9 @@ class ModelMerge:
             offered,
             twin.settings,
             twin.task.layout,
-            twin.shared_ranges,
-            twin.shared_model.vector,
-            gather_ranges(twin.model.initial, twin.shared_ranges),
+            twin.model.shared_ranges,
+            self._model.vector,
+            gather_ranges(twin.model.delta.initial, twin.model.shared_ranges),
         )
         self.updates = []
         for update, reason in zip(offered, reasons, strict=True):
@@ -138,26 +120,24 @@ class ModelMerge:
 
         Push-sum needs the mass of a delayed update, but its model would undo later training.
         """
-        twin = self._twin
-        pace = twin.settings.pace
+        pace = self._twin.settings.pace
         if not (pace.lockstep and pace.catch_up):
             return
         newest = {one.sender: one.round for one in sorted(self.updates, key=attrgetter("round"))}
         mass = sum(one.model.mass for one in self.updates if one.round < newest[one.sender])
         self.updates = [one for one in self.updates if one.round == newest[one.sender]]
-        twin.shared_model = replace(twin.shared_model, mass=twin.shared_model.mass + mass)
+        self._model = replace(self._model, mass=self._model.mass + mass)
 
     def aggregate(self, updates: list[WeightedUpdate]) -> None:
         """Merge `updates` into the twin's model with the scenario's aggregator."""
-        twin = self._twin
         if updates:
-            twin.shared_model, self._weights = self._aggregator.merge(twin.shared_model, updates)
+            self._model, self._weights = self._aggregator.merge(self._model, updates)
 
     def take_cloud_model(self, reply: ReceivedUpdate) -> None:
         """Replace the twin's model by the cloud's, mixed with the neighbours that it lacks."""
         twin = self._twin
-        twin.shared_model = replace(twin.shared_model, vector=self._align_update(reply))
-        is_in_touch = twin.attendance.current_cloud_reply != NO_REPLY
+        self._model = replace(self._model, vector=self._align_update(reply))
+        is_in_touch = twin.absence.attendance.current_cloud_reply != NO_REPLY
         if is_in_touch and not twin.settings.cloud_overrules_gossip:
             # The cloud's model already holds the training of all other neighbours.
             headers = (message.header for message in self._messages)
@@ -174,7 +154,7 @@ class ModelMerge:
         """Replace the twin's outdated model by its peers'. Return False if the rule refuses."""
         twin = self._twin
         aggregator = self._aggregator
-        twin.shared_model, self._weights = aggregator.catch_up(twin.shared_model, self.updates)
+        self._model, self._weights = aggregator.catch_up(self._model, self.updates)
         if aggregator.is_mean or aggregator.requires_every_update:
             # Push-sum also delivers the updates of earlier rounds.
             newest = max(update.round for update in self.updates)
@@ -187,7 +167,7 @@ class ModelMerge:
             self.updates = list(latest.values())
             models = [update.model.vector for update in self.updates]
             mean = weighted_sum(models, list(self._weights.values()))
-            twin.shared_model = replace(twin.shared_model, vector=mean)
+            self._model = replace(self._model, vector=mean)
         if aggregator.requires_every_update and twin.settings.pace.lockstep:
             closes = max(one.header.closes for one in self._messages if not one.header.withheld)
             twin.get_round().may_be_outdated = closes < self._now
@@ -199,11 +179,10 @@ class ModelMerge:
         now = self._now
         current = twin.get_round()
         current.number = find_merge_round(current.number, current.cloud_reply, twin.settings)
-        if twin.settings.knowledge:
-            twin.recent_teachers = self.updates
+        twin.work.keep_teachers(self.updates)
         ages = ((self._weights.get(one.sender, 0.0), one.staleness) for one in self.updates)
         twin.algorithms.record_staleness(now, ages)
-        twin.set_shared_model(twin.shared_model)
+        twin.set_shared_model(self._model)
         merged = build_merged_event(
             now, twin.name, current, self._weights, self.updates, self._unused
         )
@@ -214,6 +193,8 @@ class ModelMerge:
         twin.finish_round(now, received, is_left_out=is_left_out)
 
     def _align_update(self, update: ReceivedUpdate) -> Vector:
-        twin = self._twin
-        own = twin.vector[-twin.message_layout.size :]
-        return align_update_to_shared_parameters(update, twin.message_ranges, own)
+        model = self._twin.model
+        if update.header.ranges == (ranges := model.message_ranges):
+            return update.payload.values  # without assembling the twin's whole vector
+        own = model.delta.vector[-model.message_layout.size :]
+        return align_update_to_shared_parameters(update, ranges, own)

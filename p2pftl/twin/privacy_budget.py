@@ -58,17 +58,17 @@ class PrivacyBudget:
             vector, round, data, optimizer_state, self.mechanism, self.steps
         )
 
-    def charge_last_training(self, t: float, round: int) -> list[PrivacySpent]:
-        """Charge the last training to the privacy budget, and return the events to report.
+    def charge_last_training(self, t: float, round: int) -> PrivacySpent | None:
+        """Charge the last training to the privacy budget, and return the event to report.
 
         Call this before using the result of the training.
         """
         if self._unpaid is None:
-            return []
+            return None
         steps = self._unpaid
         self._unpaid = None
         self.steps += steps
-        spent = PrivacySpent(
+        return PrivacySpent(
             t=t,
             twin=self.task.name,
             round=round,
@@ -76,4 +76,3 @@ class PrivacyBudget:
             epsilon=round_up(self.mechanism.compute_epsilon(self.steps)),
             exhausted=not steps,
         )
-        return [spent]

@@ -9,9 +9,9 @@ import numpy as np
 
 from p2pftl.core import events
 from p2pftl.experiments.runner.round_check import ForgedRoundCheck
-from p2pftl.policies.exchanges.tree_sweep import DEADLINES_PER_TWIN
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.incidents import CutLink, Partition
+from p2pftl.twin.spanning_tree import DEADLINES_PER_TWIN
 from p2pftl.twin.transport.messages import DISHONEST_CODES
 from tests.fault_simulator.scenario import FaultScenario
 from tests.fault_simulator.violation import InvariantViolation

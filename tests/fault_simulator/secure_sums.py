@@ -69,7 +69,7 @@ class CountingSummand(SecureSumInput):
             raise InvariantViolation(f"{self.twin.name} counts a batch twice, or only in part")
         vector = np.zeros(self.twin.task.layout.size, np.float32)
         vector[0] = counts.sum()
-        self.twin.set_vector(vector)
+        self.twin.model.set_vector(vector)
         return {}
 
 

@@ -198,7 +198,7 @@ class Simulation:
         if abs(mass - twins) > 1e-9 * twins:
             raise InvariantViolation(f"the push-sum mass of {twins} twins is {mass}")
         if self.scenario.conserves_mean:
-            starts = [log.twin.model.initial for log in self._logs.values()]
+            starts = [log.twin.model.delta.initial for log in self._logs.values()]
             if not np.allclose(weighted, np.sum(starts, 0, np.float64), atol=1e-4 * twins):
                 raise InvariantViolation("push-sum has changed the mean of all models")
 

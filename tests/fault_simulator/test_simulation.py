@@ -19,9 +19,9 @@ from p2pftl.simulation.event_queue import EventQueue, EventQueueState
 from p2pftl.simulation.lookahead import SafeTimeTracker
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.interfaces import SharedModel
+from p2pftl.twin.outbox import Outbox
 from p2pftl.twin.secure_aggregation.contributor import Contributor
 from p2pftl.twin.transport.mailbox import Mailbox, SeenMessages
-from p2pftl.twin.twin import Twin
 from tests.fault_simulator.__main__ import explain_seed
 from tests.fault_simulator.scenario import (
     CUSTOM_EXCHANGE_SEEDS,
@@ -157,8 +157,8 @@ BREAKAGES = {
     ),
     "a checkpoint is incomplete": (EventQueue, "restore_state", _forget_messages, "ends 0 times"),
     "skipped rounds are not excused": (
-        Twin,
-        "_excuse_skipped_rounds",
+        Outbox,
+        "excuse_skipped_rounds",
         lambda *arguments: None,
         "at a deadline",
     ),

@@ -461,7 +461,9 @@ def test_gossip_lda_drops_statistics_of_removed_member(has_successor: bool) -> N
             name, event = inputs.pop(0)
             for output in twins[name].handle(now, event):
                 if isinstance(output, io.StartTraining):
-                    inputs.append((name, io.TrainingEnded(twins[name].train())))
+                    inputs.append(
+                        (name, io.TrainingEnded(twins[name].work.describe_training().run()))
+                    )
                 elif isinstance(output, io.Send):
                     inputs.append((name, io.Receipt(output.number, now)))
                     inputs.append((output.header.receiver, io.Received(name, output.message, now)))

@@ -254,7 +254,7 @@ def enter_round(twin: Any, number: int) -> Contributor:
     twin.completed = number
     twin.handle(0.0, io.Start())
     twin.handle(0.0, io.RoundDue())
-    twin.handle(0.0, io.TrainingEnded(twin.train()))
+    twin.handle(0.0, io.TrainingEnded(twin.work.describe_training().run()))
     twin.exchange.contributor.volunteer_for_round()
     return twin.exchange.contributor
 

@@ -119,13 +119,13 @@ def test_every_trainer_applies_drift_correction_to_shared_weights(
     assert isinstance(twin, Twin)
     layout = twin.task.layout
     twin.handle(0.0, io.RoundDue())
-    twin.handle(1.0, io.TrainingEnded(twin.train()))
+    twin.handle(1.0, io.TrainingEnded(twin.work.describe_training().run()))
     # A merge moves every value by 0.02, so the next training must add half of that.
     start = twin.vector + np.float32(0.02)
-    twin.set_vector(start)
+    twin.model.set_vector(start)
     twin.finish_round(2.0, received=1)
     twin.handle(2.0, io.RoundDue())
-    result = twin.train()
+    result = twin.work.describe_training().run()
     assert isinstance(result, LocalTrainingResult)
     shared = twin.task.workload(1, CurrentData()).shared
     kinds = dict(zip(layout.names, layout.kinds, strict=True))

@@ -245,10 +245,10 @@ def test_restored_twin_reaches_identical_model_and_optimizer_state(rounds: int) 
         while not twin.retired:
             members[twin].advance(1e9)
     assert whole.vector.tobytes() == second.vector.tobytes()
-    assert whole.optimizer_state is not None
-    assert second.optimizer_state is not None
-    assert {key: value.tobytes() for key, value in whole.optimizer_state.items()} == {
-        key: value.tobytes() for key, value in second.optimizer_state.items()
+    assert whole.work.optimizer_state is not None
+    assert second.work.optimizer_state is not None
+    assert {key: value.tobytes() for key, value in whole.work.optimizer_state.items()} == {
+        key: value.tobytes() for key, value in second.work.optimizer_state.items()
     }
 
 
@@ -292,7 +292,7 @@ def test_checkpoint_omits_frozen_backbone_and_still_restores_full_model(tmp_path
     assert len(saved) < 4 * 10_000 + 1000
     twin.restore(saved, 2)
     assert twin.vector.tobytes() == outcome.vectors["ct-01"].tobytes()
-    assert twin.model.values.nbytes == 4 * 10_000
+    assert twin.model.delta.values.nbytes == 4 * 10_000
 
 
 def test_restore_rejects_checkpoint_of_different_initial_model() -> None:

@@ -37,12 +37,12 @@ def test_best_model_matches_logged_best_score_even_after_crash(
     assert twins["ct-03"].incarnation == 2
     earlier = 0
     for name, twin in twins.items():
-        best, told = twin.best_model, state.rows[name].best_score
+        best, told = twin.model.best, state.rows[name].best_score
         assert best is not None
         assert told is not None
-        assert twin.best_vector is not None
+        assert twin.model.best_vector is not None
         assert (best.round, best.value) == (told.round, told.validation)
-        assert best.value == told.test == float(twin.best_vector.mean())
+        assert best.value == told.test == float(twin.model.best_vector.mean())
         assert best.value >= (state.rows[name].last_score("validation") or 0.0)
         earlier += best.round + 1 < twin.completed
     assert earlier
@@ -52,11 +52,11 @@ def test_best_model_prefers_latest_on_tie_and_shares_memory_with_current_model(
     tmp_path: Path,
 ) -> None:
     twins, _ = run_all(toy(rounds=3, task=Judged), tmp_path / "equal")
-    assert {twin.best_model.round for twin in twins.values() if twin.best_model} == {2}
+    assert {twin.model.best.round for twin in twins.values() if twin.model.best} == {2}
     twins, _ = run_all(toy(rounds=1, task=Judged), tmp_path / "one")
     for twin in twins.values():
-        assert twin.best_model is not None
-        assert twin.best_model.values is twin.model.values
+        assert twin.model.best is not None
+        assert twin.model.best.values is twin.model.delta.values
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ def test_best_model_keeps_earlier_round_only_if_significantly_better(
 ) -> None:
     task: Any = partial(Scripted, accuracies=accuracies, images=images)
     twins, state = run_all(toy(rounds=len(accuracies), task=task), tmp_path)
-    kept, told = twins["ct-01"].best_model, state.rows["ct-01"].best_score
+    kept, told = twins["ct-01"].model.best, state.rows["ct-01"].best_score
     assert kept is not None
     assert told is not None
     assert kept.round == told.round == best
@@ -100,4 +100,4 @@ def test_best_model_is_not_kept_without_validation_data_or_when_disabled(
 ) -> None:
     for number, run in enumerate((toy(task=Pull), toy(task=Judged, keep_best=False))):
         twins, _ = run_all(run, tmp_path / str(number))
-        assert {twin.best_vector is None for twin in twins.values()} == {True}
+        assert {twin.model.best_vector is None for twin in twins.values()} == {True}

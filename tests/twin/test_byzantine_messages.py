@@ -191,7 +191,11 @@ def test_run_can_be_resumed_where_messages_are_sealed_otherwise(seals_first: boo
     relay.enqueue_message(to_first)
     while not relay.twin.mailbox.waiting:
         relay.advance(to_first.arrival_times[0] + 1e-9)
-    header = replace(relay.twin.build_header("update", 1.0, 1.0), receiver="ct-02", round=1)
+    header = replace(
+        relay.twin.outbox.build_header("update", 1.0, relay.twin.get_round()),
+        receiver="ct-02",
+        round=1,
+    )
     send = relay.twin.endpoint.send(header, to_first.payload[: 4 * NORM_LAYOUT.size] * 0)
     receiver = after.simulate("ct-02")
     receiver.enqueue_message(relay._fill_envelope(send, (2.0,)))

@@ -45,7 +45,7 @@ class DifferenceExchange(MeanExchange):
     def aggregate(self, now: float) -> None:
         changes = [update.payload.values for update in self.twin.take_updates()]
         own = self.find_change()
-        self.twin.set_vector(self.twin.vector - own + np.mean([own, *changes], axis=0))
+        self.twin.model.set_vector(self.twin.vector - own + np.mean([own, *changes], axis=0))
         self.twin.finish_round(now, len(changes))
 
     def find_change(self) -> Vector:

@@ -534,8 +534,8 @@ def test_eager_and_deferred_training_use_same_studies() -> None:
         found = list(member.start_peer(0.0).events)
         while not twin.retired:
             found += member.advance(math.inf).events
-            if early and twin.started_training:
-                assert twin.started_training.data == twin.get_data()
+            if early and twin.work.started:
+                assert twin.work.started.data == twin.get_data()
                 member.compute_training()
         steps.append(plain(found))
     assert steps[0] == steps[1]

@@ -43,6 +43,7 @@ from p2pftl.simulation.checkpoint_store import PRIVATE, CheckpointStore, transla
 from p2pftl.simulation.worker import ModelQuery, convert_error, query_twin_models
 from p2pftl.twin import io
 from p2pftl.twin.cloud import Cloud
+from p2pftl.twin.jobs import ScoringJob, TrainingOutcome
 from p2pftl.twin.messaging import make_message_number
 from p2pftl.twin.sealing import Sealer
 from p2pftl.twin.secure_aggregation.masking import Roster
@@ -99,7 +100,7 @@ class Host:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self._outcome: io.TrainingOutcome = None
+        self._outcome: TrainingOutcome = None
         self._writes: deque[Callable[[], None]] = deque()
         self._step = HostOutputs()
 
@@ -145,7 +146,7 @@ class Host:
         peer = self.peer
         assert isinstance(peer, Twin)
         # Consider updates for the next cycle, and for later rounds that signatures prove to exist.
-        proven = peer.find_round_limit(peer.completed, in_step=False)
+        proven = peer.inbox.find_round_limit(peer.completed, in_step=False)
         rounds = range(peer.completed, max(peer.completed + peer.settings.cycle, proven + 1))
         is_called = any(update.header.round in rounds for update in peer.mailbox.waiting)
         is_called |= self._follow_seal()
@@ -256,8 +257,7 @@ class Host:
     def _load_studies(self, link: LiveScannerLink) -> None:
         if link.load_studies():
             assert isinstance(self.peer, Twin)
-            self.peer.description = dict(link.studies.description)
-            self.peer.best_model = None  # it was scored on a different validation set
+            self.peer.change_data(link, link.studies.description)
 
     def get_samples(self) -> tuple[Catalogue, Shard] | None:
         """Return the samples that the twin has now; None in a rehearsal, where they are fixed."""
@@ -277,7 +277,7 @@ class Host:
         settings = replace(self.peer.settings, max_samples=max_samples)
         if self._batch_sum:
             settings = replace(settings, awaited=awaited)
-        self.peer.settings = self.peer.endpoint.settings = settings
+        self.peer.change_members(settings)
 
     def restore(self, incarnation: int) -> None:
         """Restore the participant from its checkpoint, if there is one."""
@@ -299,7 +299,8 @@ class Host:
     def train(self) -> None:
         """Run one round of local training. `handle` may run in another thread meanwhile."""
         assert isinstance(self.peer, Twin)
-        self._outcome = self.peer.train()
+        job = self.peer.work.describe_training()
+        self._outcome = job and job.run()
 
     def handle(
         self, now: float, first: io.Input | InboxMessage, reachable: Set[str], serving: Set[str]
@@ -348,6 +349,9 @@ class Host:
                         step.timers.append(output)
                     case io.StartTraining():
                         step.training = output
+                    case ScoringJob():
+                        inputs.append(scored := io.ScoringEnded(output, output.run()))
+                        step.events += scored.events
                     case _:
                         step.events.append(output)
         if self._ledger:
@@ -453,11 +457,11 @@ class Host:
 
     def vector(self, name: str) -> Vector:
         assert isinstance(self.peer, Twin)
-        return self.peer.scored_model.vector
+        return self.peer.work.scored_model.vector
 
     def best_vector(self, name: str) -> Vector | None:
         assert isinstance(self.peer, Twin)
-        return self.peer.best_vector
+        return self.peer.model.best_vector
 
     def query_models[T](self, name: str, query: ModelQuery[T]) -> list[T]:
         assert isinstance(self.peer, Twin)

@@ -109,7 +109,7 @@ class Attacker(AttackHooks):
         return None
 
     def forge_outgoing_model(self, vector: Vector) -> Vector:
-        ranges = self.twin.shared_ranges
+        ranges = self.twin.model.shared_ranges
         honest = {
             name: align_update_to_shared_parameters(update, ranges, self.twin.vector)
             for name, update in sorted(self.overheard.items())
@@ -171,7 +171,7 @@ class Attacker(AttackHooks):
         if not any(attack.rushes for attack in self._list_active_attacks()):
             return False
         number = self.twin.get_round().number
-        _, senders, _ = self.twin.find_partners(number)
+        _, senders, _ = self.twin.inbox.find_partners(number)
         received = {u.header.sender for u in self.twin.mailbox.waiting if u.header.round >= number}
         return bool(set(senders) - self.attackers - received)
 

@@ -16,6 +16,7 @@ from p2pftl.policies.codecs import Dense
 from p2pftl.topology.graph import Graph
 from p2pftl.twin.interfaces import Bytes, Codec, DecodedPayload
 from p2pftl.twin.settings import ProtocolSettings
+from p2pftl.twin.spanning_tree import LAST_ATTEMPT
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 
 # Message kinds.
@@ -24,7 +25,6 @@ SUM = "sum"  # the partial mean of the sender's subtree
 MEAN = "mean"  # the final mean
 OVER = "over"  # the sender has left the round
 KINDS = (WAVE, SUM, MEAN, OVER)
-LAST_ATTEMPT = 3
 NO_ROOT = -1
 
 # Bits of `TreeStatus.flags`.

@@ -1,18 +1,13 @@
 """Compute the exact mean of all models by one sweep up and down a spanning tree.
 
 Averaging with neighbours only approaches the global mean. This protocol gives every reachable twin
-the FedAvg mean in each round, without a server. Any twin may be offline, so the twins elect a root
-and build a new tree every round, by the echo algorithm with extinction.
+the FedAvg mean in each round, without a server. `p2pftl.twin.spanning_tree` builds the tree, and
+explains *waves* and *heartbeats*.
 
 Terms:
 
 - A *sweep* is one round's run of the protocol.
-- A *wave* is a candidate tree, identified by (attempt, root). A twin with no more central neighbour
-  starts a wave. A twin that hears of a better wave joins it, with the sender as its *parent*. A
-  later attempt is better, and within an attempt a more central root is better.
 - A *partial mean* is the mean of a subtree, with its members and their total sample count.
-- A *heartbeat* is the status that a waiting twin repeats. Thanks to heartbeats, `pace.deadline`
-  limits how long a neighbour may be silent, not how long the sweep may take.
 - A *source* is a neighbour that has finished the round and is asked for its final mean.
 
 Messages:
@@ -29,7 +24,6 @@ Example, for three twins in a line A - B - C with values 1, 2 and 5, and 10, 20 
 2. A and C have no other neighbours to wait for, so they send their partial means to B.
 3. B computes (10 * 1 + 20 * 2 + 10 * 5) / 40 = 2.5 and sends the result to both.
 
-A twin that loses a neighbour in the tree starts a new attempt, which supersedes all earlier waves.
 In the last attempt, a subtree that is cut off uses its own mean. A twin that is behind joins a
 neighbour's round, normally without contributing its outdated model. If no neighbour is left in its
 round, it asks a source for the last mean.
@@ -38,29 +32,16 @@ Invariants:
 
 - No twin is counted twice: partial means are combined only if their members are disjoint.
 - Partial means are added in the order of the children's names, not in the order of arrival.
-- Every sweep ends. At `TreeRoundState.ends_at` the twin gives up and continues alone.
-
-`p2pftl.twin.secure_aggregation.tree` implements the same election, heartbeats and retries
-separately. **A fix in either module must be considered for the other.** They differ as follows:
-
-- Here, readable means go up in a single pass. The secure tree first fixes the list of contributors
-  in an extra pass, and then sends masked values.
-- Here, a twin can always switch to a better wave and send its model again. The secure tree
-  restricts switching, because each value may be masked for only one list of contributors.
-- Here, losing a twin gives a mean of fewer twins. A secure sum that lacks a contributor is aborted.
 
 References:
 
-- Echo algorithm: Chang 1982, https://doi.org/10.1109/TSE.1982.235573
-- Extinction: Tel, "Introduction to Distributed Algorithms", 2000, section 7.3.1
 - Aggregation along a tree: Madden, Franklin, Hellerstein and Hong, "TAG: a Tiny AGgregation Service
   for Ad-Hoc Sensor Networks", 2002
 - FedAvg: McMahan et al. 2017, https://arxiv.org/abs/1602.05629
 """
 
-import math
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
 
@@ -77,49 +58,32 @@ from p2pftl.policies.exchanges.tree_parts import (
     TreeStatus,
     Wave,
 )
-from p2pftl.twin import io
 from p2pftl.twin.absence import Role, RoundState
-from p2pftl.twin.messaging import make_round_header_template
+from p2pftl.twin.spanning_tree import TRIES, SpanningTreeExchange, TreeTimers
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.transport.value_checks import MAX_VALUE
 from p2pftl.twin.twin import Twin
-from p2pftl.twin.twin_parts import Exchange
-
-BEATS_PER_DEADLINE = 4
-TRIES = 5  # maximum number of transmissions of a message that is reported lost
-DEADLINES_PER_TWIN = 3  # time limit of a sweep, which honest twins do not reach even in a line
 
 
 @dataclass
-class TreeRoundState:
+class TreeRoundState(TreeTimers):
     """A twin's spanning-tree state from the end of local training to the end of the round.
 
     Attributes:
         own: the twin's contribution to the mean. It has no members if the twin only forwards.
-        heard_at: time of the last message from each neighbour that has not been dropped, initially
-            the start of the sweep
-        ends_at: time at which the twin gives up the sweep
-        beat_at: time of the next heartbeat
-        wake_at: time of the next timer
         joined: all waves that the twin has joined in this round
         has_sent: whether the partial mean has been sent to the current parent
         source: the neighbour that has left the round and is asked for its final mean
-        told: the wave and flags last sent to each neighbour
         sums: the wave and partial mean received from each child
     """
 
     own: PartialMean
-    heard_at: dict[str, float]
-    ends_at: float
-    beat_at: float
-    wake_at: float = math.inf
     is_late: bool = False
     wave: Wave = NO_WAVE
     joined: set[Wave] = field(default_factory=set)
     parent: str | None = None
     has_sent: bool = False
     source: str | None = None
-    told: dict[str, tuple[Wave, int]] = field(default_factory=dict)
     sums: dict[str, tuple[Wave, PartialMean]] = field(default_factory=dict)
 
 
@@ -135,7 +99,7 @@ class TreeExchangeState:
     offered: Vector | None = None
 
 
-class TreeExchange(Exchange[TreeExchangeState]):
+class TreeExchange(SpanningTreeExchange[TreeExchangeState, TreeRoundState, int, OutgoingMessage]):
     """Exchange that ends each round with the mean over all twins that can be reached.
 
     Attributes:
@@ -145,40 +109,27 @@ class TreeExchange(Exchange[TreeExchangeState]):
         served: name and incarnation of each neighbour that has been sent `result`
     """
 
-    handles_roles: ClassVar[bool] = True
-    replies_at_once: ClassVar[bool] = True
     state_types = (TreeExchangeState, TreeRoundState, TreeStatus, PartialMean)
 
     def __init__(self, twin: Twin) -> None:
-        self.twin = twin
-        self.sweep: TreeRoundState | None = None
+        ranks = tree.rank_root_candidates(twin.topology.graph())
+        super().__init__(twin, ranks, twin.settings.everyone.index(twin.name))
         self.notes: dict[str, TreeStatus] = {}
         self.ends: dict[str, TreeStatus] = {}
         self.result: tuple[int, Wave, PartialMean] = -1, NO_WAVE, PartialMean()
         self.served: set[tuple[str, int]] = set()
-        self._index = twin.settings.everyone.index(twin.name)
-        self._neighbours = twin.topology.neighbours(twin.name)
-        self._ranks = tree.rank_root_candidates(twin.topology.graph())
-        self._deadline = twin.settings.pace.closing_time(0.0, all_received=False)
-        self._now = 0.0
         self._offered: Vector | None = None  # between `share` and `aggregate`
-        # Receiver, message and transmission count of each message that awaits its receipt.
-        self._unconfirmed: dict[int, tuple[str, OutgoingMessage, int]] = {}
         # Lost messages with model values, to resend once their receiver is reachable again.
         self._lost: dict[str, tuple[OutgoingMessage, int]] = {}
         self._ranges: dict[int, Ranges] = {}
 
-    @property
-    def is_aggregating(self) -> bool:
-        return self.sweep is not None
-
     def save_state(self) -> TreeExchangeState:
         return TreeExchangeState(
-            self.sweep, self.notes, self.ends, self.result, self.served, self._offered
+            self.round, self.notes, self.ends, self.result, self.served, self._offered
         )
 
     def load_state(self, saved: TreeExchangeState) -> None:
-        self.sweep = saved.sweep
+        self.round = saved.sweep
         self.notes = saved.notes
         self.ends = saved.ends
         self.result = saved.result
@@ -200,12 +151,12 @@ class TreeExchange(Exchange[TreeExchangeState]):
             self._end_round({})
             return
         own = PartialMean(
-            tree.pack_member_bitmask(1 << self._index), max(1, current.training_samples), vector
+            tree.pack_member_bitmask(1 << self._own_root), max(1, current.training_samples), vector
         )
         # The parent would refuse the mean of a whole subtree with one diverged model in it.
         is_sound = np.abs(twin.shared_model.vector).max(initial=0.0) <= MAX_VALUE
         own = own if is_sound and current.role.sends_model else PartialMean()
-        self._begin(own, twin.shared_ranges, is_late=False)
+        self._begin(own, twin.model.shared_ranges, is_late=False)
         self.wake(now)
 
     def check(self, update: ReceivedUpdate) -> None:
@@ -223,68 +174,57 @@ class TreeExchange(Exchange[TreeExchangeState]):
                 " round",
             )
 
-    def receive(self, now: float, update: ReceivedUpdate) -> bool:
-        self._now = now
+    def _handle_message(self, update: ReceivedUpdate) -> None:
         name = update.header.sender
         kind = update.header.kind
         status, partial_mean = tree.read_message(update, self.twin.settings)
-        if self.twin.retired:
-            self.sweep = None
-        self._reset_timeouts_after_pause()
         if kind in (tree.WAVE, tree.SUM):
             self._handle_status(name, status, partial_mean if kind == tree.SUM else None)
         elif kind == tree.MEAN and self._is_wanted(name, status):
             self._finish(status.round, status.wave, partial_mean, name)
         elif name not in self.ends or self.ends[name].order < status.order:
             self.ends[name] = status
-        self.wake(now)
-        return True
 
-    def confirm(self, receipt: io.Receipt) -> None:
-        name, message, tries = self._unconfirmed.pop(receipt.number)
-        kind, number, wave, flags, partial_mean = message
-        arrives = receipt.delivered_at
-        if arrives is None and tries < TRIES and len(partial_mean.values):
+    def _send_again(self, name: str, message: OutgoingMessage, tries: int) -> None:
+        _, number, wave, flags, partial_mean = message
+        if len(partial_mean.values):
             # Probe with a small message first, to avoid resending a model to an offline twin.
-            self._lost[name] = message, tries + 1
+            self._lost[name] = message, tries
             self._send(name, (tree.WAVE, number, wave, flags, PartialMean()))
-        elif arrives is None and tries < TRIES:
-            self._send(name, message, tries + 1)
-        elif arrives is None or arrives > self._now + self._deadline:
-            self._lost.pop(name, None)
-            sweep = None if self.twin.retired or number != self._round else self.sweep
+        else:
+            self._send(name, message, tries)
+
+    def _settle(self, name: str, message: OutgoingMessage, delivered_at: float | None) -> None:
+        kind, number, *_ = message
+        lost = self._lost.pop(name, None)
+        if delivered_at is None or delivered_at > self._now + self._deadline:
+            sweep = None if self.twin.retired or number != self._number else self.round
             # In live mode a finished twin appears offline while its mean may still be in transit.
             if sweep and kind != tree.OVER and not sweep.has_sent and name != sweep.source:
                 self._drop(name)
                 self.wake(self._now)
-        elif name in self._lost:
-            self._send(name, *self._lost.pop(name))
+        elif lost:
+            self._send(name, *lost)
 
-    def wake(self, now: float) -> None:
-        """Advance the protocol as far as the received messages allow, and set the next timer."""
-        self._now = now
-        if self.sweep is None:
-            return
+    def _advance(self) -> None:
         # Update the set of neighbours, the round and this twin's position in the tree.
-        self._reset_timeouts_after_pause()
         self._drop_missing()
         self._catch_up()
-        self._choose_wave()
+        sweep = self._get_round()
+        if not sweep.source:
+            waves = {n: status.wave for n in sweep.heard_at if (status := self._get_status(n))}
+            self._elect(sweep.wave, waves, sweep.heard_at)
         self._choose_source()
-        sweep = self._get_sweep()
-        # Heartbeat: clearing `told` makes the twin send its status to every neighbour again.
-        if now >= sweep.beat_at:
-            sweep.told = {}
-            sweep.beat_at = now + self._deadline / BEATS_PER_DEADLINE
+        self._beat_if_due()
         self._tell_neighbours()
-        awaited = [at for name, at in sweep.heard_at.items() if self._waits_for(name)]
-        if now >= sweep.ends_at:
-            self._finish(self._round, NO_WAVE, sweep.own, None)
+        awaited = self._list_awaited()
+        if self._now >= sweep.ends_at:
+            self._finish(self._number, NO_WAVE, sweep.own, None)
         elif not awaited and sweep.parent is None:
             # The twin is the root, or has lost its parent and has only the mean of its subtree.
-            is_cut_off = sweep.wave[1] != self._index
+            is_cut_off = sweep.wave[1] != self._own_root
             wave = NO_WAVE if is_cut_off else sweep.wave
-            self._finish(self._round, wave, self._compute_subtree_mean(), None)
+            self._finish(self._number, wave, self._compute_subtree_mean(), None)
         else:
             # Send the partial mean up once the subtree is complete, then wait for the parent.
             if not awaited and sweep.parent:
@@ -293,26 +233,22 @@ class TreeExchange(Exchange[TreeExchangeState]):
                     sweep.parent,
                     self._build_status_message(sweep.parent, self._compute_subtree_mean()),
                 )
-                awaited = [sweep.heard_at[sweep.parent]]
-            at = max(now, min(sweep.beat_at, min(awaited) + self._deadline))
-            if at < sweep.wake_at or sweep.wake_at <= now:
-                sweep.wake_at = at
-                self.twin.emit(io.SetTimer(at, io.Deadline(self._round)))
+            self._set_timer()
 
     # ------------------------------------------------------------------ neighbours
 
     def _handle_status(self, name: str, status: TreeStatus, subtree: PartialMean | None) -> None:
         """Record a neighbour's status, and the partial mean of its subtree if it sent one."""
-        sweep = self.sweep
+        sweep = self.round
         before = self.notes.get(name)
         # A neighbour that has restarted has lost its position in the tree.
         if sweep and before and before.order[0] < status.order[0]:
             self._drop(name)
         if before is None or before.order < status.order:
             self.notes[name] = status
-            if status.round < self._round:
+            if status.round < self._number:
                 self._reply_to_straggler(name, status)
-        if sweep is None or status.round > self._round:
+        if sweep is None or status.round > self._number:
             return
         if (
             status.flags & tree.HAS_SENT
@@ -320,13 +256,11 @@ class TreeExchange(Exchange[TreeExchangeState]):
             and not self._has_sum(name, status.wave)
         ):
             return  # the partial mean was rejected or is late, so do not extend the timeout
-        if name not in sweep.heard_at:
-            sweep.told.pop(name, None)
-        sweep.heard_at[name] = self._now
-        if subtree is not None and status.round == self._round and status.wave == sweep.wave:
+        self._record_sign_of_life(name)
+        if subtree is not None and status.round == self._number and status.wave == sweep.wave:
             # A subtree that reports after this twin has sent its partial mean needs a new attempt.
             if sweep.has_sent and name not in self._list_subtrees():
-                self._start_next_attempt()
+                self._start_next_attempt(sweep.wave)
             else:
                 sweep.sums[name] = status.wave, subtree
 
@@ -346,19 +280,19 @@ class TreeExchange(Exchange[TreeExchangeState]):
     def _get_status(self, name: str) -> TreeStatus | None:
         """Return a neighbour's latest status, or None if it belongs to another round."""
         status = self.notes.get(name)
-        return status if status and status.round == self._round else None
+        return status if status and status.round == self._number else None
 
     def _has_left(self, name: str) -> bool:
         end = self.ends.get(name)
         status = self.notes.get(name)
         # A neighbour that has restarted since it left the round may repeat that round.
         is_void = end and status and end.order[0] < status.order[0]
-        return bool(end and end.round >= self._round and not is_void) and (
-            name != self._get_sweep().source
+        return bool(end and end.round >= self._number and not is_void) and (
+            name != self._get_round().source
         )
 
     def _waits_for(self, name: str) -> bool:
-        sweep = self._get_sweep()
+        sweep = self._get_round()
         if sweep.source or sweep.has_sent:
             return name == (sweep.source or sweep.parent)
         status = self._get_status(name)
@@ -367,17 +301,16 @@ class TreeExchange(Exchange[TreeExchangeState]):
         return bool(status.flags & tree.IS_CHILD) and not self._has_sum(name, sweep.wave)
 
     def _has_sum(self, name: str, wave: Wave) -> bool:
-        return self._get_sweep().sums.get(name, (None,))[0] == wave
+        return self._get_round().sums.get(name, (None,))[0] == wave
 
     def _drop_missing(self) -> None:
-        for name, heard_at in list(self._get_sweep().heard_at.items()):
-            is_silent = self._now >= heard_at + self._deadline and self._waits_for(name)
-            if is_silent or self._has_left(name) or not self.twin.keys.has_public_keys(name):
+        for name, heard_at in list(self._get_round().heard_at.items()):
+            if self._is_gone(name, heard_at) or self._has_left(name):
                 self._drop(name)
 
     def _drop(self, name: str) -> None:
         """Stop waiting for a neighbour, and rebuild the tree if other twins may be cut off."""
-        sweep = self._get_sweep()
+        sweep = self._get_round()
         status = self._get_status(name)
         if sweep.heard_at.pop(name, None) is None:
             return
@@ -387,53 +320,34 @@ class TreeExchange(Exchange[TreeExchangeState]):
         elif name == sweep.parent:
             sweep.parent = None
             sweep.has_sent = False
-            self._start_next_attempt()
+            self._start_next_attempt(sweep.wave)
         elif (
             status
             and status.wave != NO_WAVE
             and status.wave[0] == sweep.wave[0]
             and not sweep.has_sent
         ):
-            self._start_next_attempt()
-
-    def _reset_timeouts_after_pause(self) -> None:
-        """Restart the neighbours' timeouts if this twin was itself suspended.
-
-        A timer that is long overdue shows that the silence was not the neighbours' fault.
-        """
-        sweep = self.sweep
-        if sweep and self._now > sweep.wake_at + self._deadline / BEATS_PER_DEADLINE:
-            sweep.ends_at += self._now - sweep.wake_at
-            sweep.heard_at = dict.fromkeys(sweep.heard_at, self._now)
-            sweep.wake_at = self._now
+            self._start_next_attempt(sweep.wave)
 
     # ------------------------------------------------------------------ the tree
 
     def _begin(self, own: PartialMean, ranges: Ranges, *, is_late: bool) -> None:
         """Start this round's averaging over the spanning tree, with the twin's model as input."""
-        now = self._now
-        twin = self.twin
-        due = now + twin.get_round().head_start
-        self.sweep = TreeRoundState(
-            own if ranges == self._find_ranges(self._round) else PartialMean(),
-            dict.fromkeys(filter(twin.keys.has_public_keys, self._neighbours), due),
-            ends_at=due + DEADLINES_PER_TWIN * len(twin.settings.everyone) * self._deadline,
-            beat_at=now + self._deadline / BEATS_PER_DEADLINE,
-            is_late=is_late,
-        )
+        own = own if ranges == self._find_ranges(self._number) else PartialMean()
+        self.round = TreeRoundState(own, is_late=is_late, **self._start_timers())
         self._tell_neighbours()
 
     def _catch_up(self) -> None:
         """Skip to a neighbour's later round, unless this round's mean may still arrive."""
-        sweep = self._get_sweep()
-        number = self._round
+        sweep = self._get_round()
+        number = self._number
         if (
             sweep.has_sent
             or sweep.source
             or all(other.round <= number for other in self.notes.values())
         ):
             return
-        limit = self.twin.find_round_limit(number, in_step=True)
+        limit = self.twin.inbox.find_round_limit(number, in_step=True)
         ahead = [
             status
             for name, status in self.notes.items()
@@ -447,7 +361,8 @@ class TreeExchange(Exchange[TreeExchangeState]):
         # behind them keep theirs, so both sides are represented in the mean.
         _, _, last_mean = self.result
         was_in_group = (
-            last_mean.member_bitmask.bit_count() > 1 and not self.twin.attendance.was_offline
+            last_mean.member_bitmask.bit_count() > 1
+            and not self.twin.absence.attendance.was_offline
         )
         keeps_model = was_in_group and all(status.flags & tree.IS_LATE for status in ahead)
         self._begin(
@@ -457,46 +372,22 @@ class TreeExchange(Exchange[TreeExchangeState]):
             self._send(name, (tree.OVER, number, NO_WAVE, 0, PartialMean()))
         self._drop_missing()
 
-    def _choose_wave(self) -> None:
-        """Join a neighbour's better spanning tree, or start one if no neighbour is more central."""
-        sweep = self._get_sweep()
-        ranks = self._ranks
-        names = self.twin.settings.everyone
-
-        def rank_root_candidate(wave: Wave) -> tuple[float, ...]:
-            return (math.inf,) if wave == NO_WAVE else (-wave[0], ranks[names[wave[1]]])
-
-        if sweep.source:
-            return
-        waves = {name: status.wave for name in sweep.heard_at if (status := self._get_status(name))}
-        best = min(
-            waves, key=lambda name: (rank_root_candidate(waves[name]), ranks[name]), default=None
-        )
-        own = ranks[self.twin.name]
-        if best and rank_root_candidate(waves[best]) < rank_root_candidate(sweep.wave):
-            self._join(waves[best], best)
-        elif sweep.wave == NO_WAVE and all(ranks[name] > own for name in sweep.heard_at):
-            self._join((0, self._index), None)
+    def _name_root(self, root: int) -> str:
+        return "" if root == tree.NO_ROOT else self.twin.settings.everyone[root]
 
     def _join(self, wave: Wave, parent: str | None) -> None:
-        sweep = self._get_sweep()
+        sweep = self._get_round()
         sweep.wave = wave
         sweep.parent = parent
         sweep.has_sent = False
         sweep.joined.add(wave)
-
-    def _start_next_attempt(self) -> None:
-        """Start building a new tree rooted at this twin, unless no attempts are left."""
-        attempt = self._get_sweep().wave[0]
-        if attempt < tree.LAST_ATTEMPT:
-            self._join((attempt + 1, self._index), None)
 
     def _list_subtrees(self) -> dict[str, PartialMean]:
         """Return the mean model of each child's subtree, without counting any twin twice.
 
         A twin that has restarted could otherwise be counted in two subtrees.
         """
-        sweep = self._get_sweep()
+        sweep = self._get_round()
         subtrees = {}
         counted = sweep.own.member_bitmask
         for name, (wave, partial_mean) in sorted(sweep.sums.items()):
@@ -507,16 +398,16 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     def _compute_subtree_mean(self) -> PartialMean:
         sums: Any = mask_tensor_kinds(self.twin.task.layout, "sum")
-        is_sum: Any = gather_ranges(sums, self._find_ranges(self._round))
+        is_sum: Any = gather_ranges(sums, self._find_ranges(self._number))
         return tree.combine_partial_means(
-            [self._get_sweep().own, *self._list_subtrees().values()], is_sum
+            [self._get_round().own, *self._list_subtrees().values()], is_sum
         )
 
     # ------------------------------------------------------------------ the mean
 
     def _has_my_mean(self, status: TreeStatus) -> bool:
         """Return whether a neighbour and this twin joined the same spanning tree this round."""
-        return status.round == self._round and status.wave in self._get_sweep().joined
+        return status.round == self._number and status.wave in self._get_round().joined
 
     def _choose_source(self) -> None:
         """Choose a neighbour that has finished the round to ask for its final mean.
@@ -524,7 +415,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         The mean must come from a wave that this twin joined, unless no neighbour is left to wait
         for.
         """
-        sweep = self._get_sweep()
+        sweep = self._get_round()
         if sweep.source or sweep.has_sent:
             return
         offers = [
@@ -538,21 +429,21 @@ class TreeExchange(Exchange[TreeExchangeState]):
             sweep.heard_at[source] = self._now
 
     def _may_skip_to(self, status: TreeStatus) -> bool:
-        limit = self.twin.find_round_limit(self._round, in_step=True)
-        return status.size > 1 and self._round <= status.round <= limit
+        limit = self.twin.inbox.find_round_limit(self._number, in_step=True)
+        return status.size > 1 and self._number <= status.round <= limit
 
     def _is_wanted(self, name: str, status: TreeStatus) -> bool:
-        sweep = self.sweep
+        sweep = self.round
         if sweep is None:
             return False
         if name == sweep.source and self._may_skip_to(status):
             return True
-        return self._has_my_mean(status) or (name == sweep.parent and status.round == self._round)
+        return self._has_my_mean(status) or (name == sweep.parent and status.round == self._number)
 
     def _finish(self, number: int, wave: Wave, mean: PartialMean, sender: str | None) -> None:
         """Adopt a round's final mean model, and forward it to the neighbours that wait for it."""
         twin = self.twin
-        sweep = self._get_sweep()
+        sweep = self._get_round()
         current = self.twin.get_round()
         statuses = {name: self._get_status(name) for name in self._neighbours if name != sender}
         if number == current.number:
@@ -562,7 +453,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
             twin.absence.join_late(number)
         self.result = (number, wave, mean)
         self.served = set()
-        self.sweep = None
+        self.round = None
         # Send the mean to the twins that wait for it, and notify neighbours outside this wave.
         for name, status in statuses.items():
             if status and (status.flags & (tree.IS_CHILD | tree.ASKS) or status.wave != wave):
@@ -572,17 +463,17 @@ class TreeExchange(Exchange[TreeExchangeState]):
         if current.role is Role.SITS_OUT or not mean.members:
             self._end_round({})
             return
-        twin.change_shared_ranges(self._find_ranges(number))
+        twin.model.share_ranges(self._find_ranges(number))
         twin.set_shared_model(replace(twin.shared_model, vector=mean.values))
         if weights and (ranges := twin.task.layout.ranges([MEMBER_COUNT])):
             count = np.array([mean.member_bitmask.bit_count()], np.float32)
-            twin.set_vector(scatter_ranges(twin.vector, ranges, count))
-        is_left_out = not mean.member_bitmask & (1 << self._index)
+            twin.model.set_vector(scatter_ranges(twin.vector, ranges, count))
+        is_left_out = not mean.member_bitmask & (1 << self._own_root)
         self._end_round(weights, mean.members, is_left_out=is_left_out)
 
     def _compute_neighbour_weights(self, mean: PartialMean, sender: str | None) -> dict[str, float]:
         """Return the fraction of the mean's samples that came through each neighbour."""
-        own = self._get_sweep().own
+        own = self._get_round().own
         inside = {
             name: partial_mean.samples
             for name, partial_mean in {self.twin.name: own, **self._list_subtrees()}.items()
@@ -602,7 +493,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         merged = events.Merged(
             t=now,
             twin=twin.name,
-            round=self._round,
+            round=self._number,
             weights=weights,
             staleness=0.0,
             members=members,
@@ -613,7 +504,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
     # ------------------------------------------------------------------ sending
 
     def _tell_neighbours(self) -> None:
-        sweep = self._get_sweep()
+        sweep = self._get_round()
         for name in sorted(sweep.heard_at):
             _, _, wave, flags, _ = message = self._build_status_message(name)
             # The parent learns of this child from its partial mean, so no extra status is needed.
@@ -625,7 +516,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
     def _build_status_message(
         self, name: str, subtree: PartialMean | None = None
     ) -> OutgoingMessage:
-        sweep = self._get_sweep()
+        sweep = self._get_round()
         flags = 0
         if name == sweep.parent:
             flags |= tree.IS_CHILD
@@ -636,7 +527,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         if sweep.is_late:
             flags |= tree.IS_LATE
         kind = tree.WAVE if subtree is None else tree.SUM
-        return kind, self._round, sweep.wave, flags, subtree or PartialMean()
+        return kind, self._number, sweep.wave, flags, subtree or PartialMean()
 
     def _send(self, name: str, message: OutgoingMessage, tries: int = 1) -> None:
         twin = self.twin
@@ -646,21 +537,8 @@ class TreeExchange(Exchange[TreeExchangeState]):
         )
         ranges = self._find_ranges(number)
         payload = tree.pack_payload(wave, flags, partial_mean)
-        draft = make_round_header_template(
-            kind, self._now, about, twin.settings, twin.task.layout.digest, ranges, 1
-        )
-        header = replace(draft, sender=twin.name, incarnation=twin.incarnation)
-        self._unconfirmed[twin.send_to(name, header, payload)] = name, message, tries
-
-    @property
-    def _round(self) -> int:
-        """The number of the current round, or of the next round if none is in progress."""
-        current = self.twin.current_round
-        return current.number if current else self.twin.completed
-
-    def _get_sweep(self) -> TreeRoundState:
-        assert self.sweep is not None
-        return self.sweep
+        header = twin.outbox.build_header(kind, self._now, about, ranges=ranges)
+        self._unconfirmed[twin.outbox.send(name, header, payload)] = name, message, tries
 
     def _find_ranges(self, number: int) -> Ranges:
         """Return the parameter ranges shared in a round, even if this twin only forwards them."""

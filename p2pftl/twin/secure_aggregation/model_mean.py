@@ -48,7 +48,7 @@ class ModelSummand(SecureSumInput):
         if not current.role.sends_model or current.is_late or not current.has_trained:
             return False
         # Statistics known to be zero would count towards `k` without hiding other sites' values.
-        sums = vector[_find_sums(self.twin.task.layout, self.twin.shared_ranges)]
+        sums = vector[_find_sums(self.twin.task.layout, self.twin.model.shared_ranges)]
         if isinstance(self.twin.task, PostprocessingTask) and sums.size and not sums.any():
             return False
         extremes = np.array([vector.min(initial=0.0), vector.max(initial=0.0)], np.float64)
@@ -57,20 +57,18 @@ class ModelSummand(SecureSumInput):
 
     def compute_value(self, roster: Roster, noise_share: float) -> Values:
         twin = self.twin
-        twin.attendance.late_training = None  # a training must not be masked for a second sum
+        twin.absence.forget_late_training()  # a training must not be masked for a second sum
         samples = self.twin.get_round().training_samples
         vector = twin.attack_hooks.forge_outgoing_model(self._subtract_counted_values())
         values = np.concatenate((vector, (samples, 1)), dtype=np.float64)
         values[:-TAIL] *= samples
-        values[_find_sums(twin.task.layout, twin.shared_ranges)] /= samples
+        values[_find_sums(twin.task.layout, twin.model.shared_ranges)] /= samples
         # Only forged values can exceed the fixed-point range, and an overflow would go unnoticed.
         return values if fits_fixed_point(values, 1) else np.zeros_like(values)
 
     def confirm_sum(self, round: int) -> None:
         """Record that the cloud has counted the lasting values that were masked in `round`."""
-        runner = self.twin.algorithms
-        if runner.state.masked is not None and runner.state.masked_round == round:
-            runner.state = replace(runner.state, counted=runner.state.masked, masked=None)
+        self.twin.algorithms.confirm_masked_values(round)
 
     def _subtract_counted_values(self) -> Vector:
         """Note the lasting values, and return the shared parameters with only their change."""
@@ -80,9 +78,9 @@ class ModelSummand(SecureSumInput):
             return twin.shared_model.vector
         state = twin.algorithms.state
         values = gather_ranges(twin.vector, ranges)
-        twin.algorithms.state = replace(state, masked=values, masked_round=twin.get_round().number)
+        twin.algorithms.record_masked_values(values, twin.get_round().number)
         change = values if state.counted is None else values - state.counted
-        return gather_ranges(scatter_ranges(twin.vector, ranges, change), twin.shared_ranges)
+        return gather_ranges(scatter_ranges(twin.vector, ranges, change), twin.model.shared_ranges)
 
     def record_in_ledger(self, now: float, state: bytes) -> bool:
         self.twin.ledger.write_state(state)
@@ -98,7 +96,7 @@ class ModelSummand(SecureSumInput):
             return {}
         names = totals[0].roster.names
         values = totals[0].values
-        twin.change_shared_ranges(self._find_ranges(current.number))
+        twin.model.share_ranges(self._find_ranges(current.number))
         twin.set_shared_model(replace(twin.shared_model, vector=values[:-TAIL]))
         own = 0.0
         if twin.name in names:

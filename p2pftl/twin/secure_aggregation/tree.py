@@ -1,20 +1,16 @@
 """Secure aggregation over a spanning tree, without a server.
 
 The twins need the sum of their values, but no twin may see another's value. Pairwise masks achieve
-this (see `masking.py`) if all contributors first agree on who takes part. The twins therefore elect
-a root by the echo algorithm with extinction, and traverse the tree twice: once to agree on the
-contributors and once to add the masked values.
+this (see `masking.py`) if all contributors first agree on who takes part. The twins therefore
+traverse a tree twice: once to agree on the contributors and once to add the masked values.
+`p2pftl.twin.spanning_tree` builds the tree, and explains *waves* and *heartbeats*.
 
 Terms:
 
-- A *wave* is a candidate tree, identified by (attempt, root). A later attempt beats an earlier one,
-  and within an attempt the more central root wins.
 - In the *roll call*, each subtree reports which of its twins have a value.
 - The *roster* is the root's list of contributors. It is *open* while a twin has masked a value for
   it but has not received the result.
 - A *subtotal* is the sum of a subtree's masked values. The *total* is the unmasked result.
-- A *heartbeat* is the status that a waiting twin repeats. Thanks to heartbeats, `pace.deadline`
-  limits how long a neighbour may be silent, not how long the sum may take.
 
 Messages, and the stage in which a twin waits for them:
 
@@ -42,29 +38,21 @@ Invariants:
 - With `settings.awaited`, a new roster has every awaited site. A deadline ends a round, but never
   the wait for a site: the twins try again in further rounds.
 
-`p2pftl.policies.exchanges.tree_sweep` implements the same election, heartbeats and retries
-separately. **A fix in either module must be considered for the other.** That module sends readable
-means in a single pass, without a roll call. It lets a twin switch waves and resend its model
+A tree of readable means needs no roll call. It lets a twin switch waves and resend its model
 freely, and falls back to a mean of fewer twins. Those shortcuts are unsafe here, because the
 difference between two sums can reveal a site's value.
 
 docs/concepts/secure-sum.md describes the guarantees and their limits.
 
-References:
-
-- Echo algorithm: Chang 1982, https://doi.org/10.1109/TSE.1982.235573
-- Pairwise masks: Bonawitz et al. 2017, https://doi.org/10.1145/3133956.3133982
+Reference for pairwise masks: Bonawitz et al. 2017, https://doi.org/10.1145/3133956.3133982
 """
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import ClassVar
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector
-from p2pftl.twin import io
 from p2pftl.twin.secure_aggregation import wire
 from p2pftl.twin.secure_aggregation.contributor import (
     CONTRIBUTOR_TYPES,
@@ -91,17 +79,17 @@ from p2pftl.twin.secure_aggregation.wire import (
     TreeSumStatus,
     Wave,
 )
+from p2pftl.twin.spanning_tree import TRIES, SpanningTreeExchange, TreeTimers
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.transport.messages import TREE_SUM_KINDS
 from p2pftl.twin.transport.value_checks import check_magnitudes
 from p2pftl.twin.twin import Twin
-from p2pftl.twin.twin_parts import Exchange
 
 STATUS, SUBTOTAL, TOTAL = TREE_SUM_KINDS
 FINAL_REASONS = (wire.UNCANCELLED, wire.ABANDONED)  # sending the same bytes again cannot help
-BEATS_PER_DEADLINE = 4
-TRIES = 5  # maximum number of transmissions of a status that is reported lost
-DEADLINES_PER_TWIN = 3  # time limit of a round, which honest twins do not reach even in a line
+
+SentMessage = tuple[str, RosterKey | None]
+"""The kind of a message that was sent, and the key of its total if it holds one."""
 
 
 @dataclass
@@ -126,23 +114,15 @@ class TreeSumAttempt:
 
 
 @dataclass
-class SumRound:
+class SumRound(TreeTimers):
     """A twin's secure-sum state from the end of local training to the end of the round.
 
     Attributes:
-        heard_at: time of the last message from each neighbour that has not been dropped, initially
-            the start of the sum
-        told: the status that each neighbour was last sent
         source: the neighbour that is asked for a total, if not the parent
         outcome: how the round ended, or None while that is undecided
     """
 
-    heard_at: dict[str, float]
-    ends_at: float
-    beat_at: float
-    wake_at: float = math.inf
     attempt: TreeSumAttempt = field(default_factory=TreeSumAttempt)
-    told: dict[str, TreeSumStatus] = field(default_factory=dict)
     source: str | None = None
     outcome: SecureSumOutcome | None = None
 
@@ -158,11 +138,8 @@ class TreeSumState:
     contributor: ContributorState
 
 
-class TreeSum(Exchange[TreeSumState]):
+class TreeSum(SpanningTreeExchange[TreeSumState, SumRound, str, SentMessage]):
     """Exchange that computes one secure sum per round over a spanning tree of the twins.
-
-    Args:
-        ranks: each twin's rank as a candidate for the root, where the lowest wins
 
     Attributes:
         statuses: each neighbour's latest status, with its incarnation and sequence number
@@ -171,31 +148,19 @@ class TreeSum(Exchange[TreeSumState]):
             which the neighbour asked
     """
 
-    handles_roles: ClassVar[bool] = True
-    replies_at_once: ClassVar[bool] = True
     state_types = (
         TreeSumState, SumRound, TreeSumAttempt, TreeSumStatus, SubtreeAvailability,
         SecureSumOutcome, *CONTRIBUTOR_TYPES,
     )  # fmt: skip
 
     def __init__(self, twin: Twin, summand: SecureSumInput, ranks: Mapping[str, int]) -> None:
-        self.twin = twin
+        super().__init__(twin, ranks, twin.name)
         self.summand = summand
         self.contributor = Contributor(twin, summand)
-        self.round: SumRound | None = None
         self.statuses: dict[str, tuple[tuple[int, int], TreeSumStatus]] = {}
         self.ended: tuple[int, SecureSumOutcome] = -1, SecureSumOutcome()
         self.served: set[tuple[str, RosterKey, int, int]] = set()
-        self._ranks = ranks
         self._wire = wire.SecureSumSerializer(twin.settings.everyone)
-        self._neighbours = twin.topology.neighbours(twin.name)
-        self._deadline = twin.settings.pace.closing_time(0.0, all_received=False)
-        self._now = 0.0
-        self._unconfirmed: dict[int, tuple[str, str, int, RosterKey | None]] = {}
-
-    @property
-    def is_aggregating(self) -> bool:
-        return self.round is not None
 
     @property
     def needs_another_round(self) -> bool:
@@ -251,51 +216,41 @@ class TreeSum(Exchange[TreeSumState]):
         else:
             self._read_status(update)
 
-    def receive(self, now: float, update: ReceivedUpdate) -> bool:
-        self._now = now
+    def _handle_message(self, update: ReceivedUpdate) -> None:
         header = update.header
-        if self.twin.retired:
-            self.round = None
-        self._reset_timeouts_after_pause()
         if header.kind == TOTAL:
             self._handle_total(header.sender, self._read_total(update))
         else:
             order = header.incarnation, header.seq
             self._handle_status(header.sender, order, *self._read_status(update))
-        self.wake(now)
-        return True
 
-    def confirm(self, receipt: io.Receipt) -> None:
-        name, kind, tries, key = self._unconfirmed.pop(receipt.number)
-        if receipt.delivered_at is not None:
+    def _send_again(self, name: str, message: SentMessage, tries: int) -> None:
+        self._send_status(name, tries)  # a large message is sent only once at a time
+
+    def _settle(self, name: str, message: SentMessage, delivered_at: float | None) -> None:
+        if delivered_at is not None:
             return
+        kind, key = message
         state = None if self.twin.retired else self.round
         if key is not None:  # a lost total is resent after the neighbour's next status
             self.served = {one for one in self.served if one[:2] != (name, key)}
         elif kind == SUBTOTAL and state:
             state.attempt.is_lost = True
-        elif kind == STATUS and tries < TRIES:
-            self._send_status(name, tries + 1)
         elif kind == STATUS and state and self._may_skip(name):
             self._drop(name)
             self.wake(self._now)
 
-    def wake(self, now: float) -> None:
-        """Advance the protocol as far as the received messages allow, and set the next timer."""
-        self._now = now
-        state = self.round
-        if state is None:
-            return
-        self._reset_timeouts_after_pause()
-        for name in [name for name in state.heard_at if self._is_gone(name)]:
-            self.twin.attendance.record_silence([name])
+    def _advance(self) -> None:
+        state = self._get_round()
+        for name in [name for name, at in state.heard_at.items() if self._is_gone(name, at)]:
+            self.twin.absence.attendance.record_silence([name])
             self._drop(name)
         # Fetching a total that a neighbour already has takes priority over computing a new sum.
         state.source = self._choose_source()
         if state.source is None and state.outcome is None:
-            self._advance()
+            self._run_stages()
             state = self._get_round()
-        if now >= state.ends_at:
+        if self._now >= state.ends_at:
             self._finish(state.outcome or SecureSumOutcome(wire.SILENT, self._list_awaited()))
         elif state.outcome and state.source is None:
             self._finish(state.outcome)
@@ -367,9 +322,7 @@ class TreeSum(Exchange[TreeSumState]):
                 self._send_status(name)
         if state is None:
             return
-        if name not in state.heard_at:
-            state.told.pop(name, None)
-        state.heard_at[name] = self._now
+        self._record_sign_of_life(name)
         attempt = state.attempt
         if subtotal is not None and (status.wave, status.roster) == (attempt.wave, attempt.roster):
             attempt.subtotals[name] = subtotal
@@ -421,10 +374,6 @@ class TreeSum(Exchange[TreeSumState]):
             last = min(last, self.twin.settings.rounds - 1)
         return status.round > self._number or (status.round >= last and status.stage == OVER)
 
-    def _is_gone(self, name: str) -> bool:
-        is_overdue = self._now >= self._get_round().heard_at[name] + self._deadline
-        return (is_overdue and self._waits_for(name)) or not self.twin.keys.has_public_keys(name)
-
     def _may_skip(self, name: str) -> bool:
         """Return whether an unreachable neighbour may be dropped before its timeout.
 
@@ -434,7 +383,7 @@ class TreeSum(Exchange[TreeSumState]):
         is_calling = self._get_round().attempt.stage == CALLING
         loses_place = self.summand.is_cumulative and self.twin.settings.awaited is None
         lacks_sums = len(self.contributor.state.totals) < self.summand.needed_sums
-        is_awaited = loses_place and lacks_sums and self.twin.attendance.awaits(name)
+        is_awaited = loses_place and lacks_sums and self.twin.absence.attendance.awaits(name)
         return is_calling and not is_awaited and not self._has_left(name)
 
     def _waits_for(self, name: str) -> bool:
@@ -453,9 +402,6 @@ class TreeSum(Exchange[TreeSumState]):
             return True
         return status.is_child and status.stage == CALLING
 
-    def _list_awaited(self) -> tuple[str, ...]:
-        return tuple(sorted(filter(self._waits_for, self._get_round().heard_at)))
-
     def _drop(self, name: str) -> None:
         """Stop waiting for a neighbour, and rebuild the tree if the loss breaks it."""
         state = self._get_round()
@@ -465,27 +411,15 @@ class TreeSum(Exchange[TreeSumState]):
         is_inside = attempt.stage == CALLING and status and status.wave[1]
         if state.heard_at.pop(name, None) is None or state.outcome:
             return
-        if name == attempt.parent or is_child or is_inside:
-            if attempt.wave[0] < wire.LAST_ATTEMPT:
-                self._join((attempt.wave[0] + 1, self.twin.name), None)
-            elif name == attempt.parent or is_child:
-                state.outcome = SecureSumOutcome(wire.SILENT, (name,))
-
-    def _reset_timeouts_after_pause(self) -> None:
-        """Restart the neighbours' timeouts if this twin was itself suspended.
-
-        A timer that is long overdue shows that the silence was not the neighbours' fault.
-        """
-        state = self.round
-        if state and self._now > state.wake_at + self._deadline / BEATS_PER_DEADLINE:
-            state.ends_at += self._now - state.wake_at
-            state.heard_at = dict.fromkeys(state.heard_at, self._now)
-            state.wake_at = self._now
+        is_broken = name == attempt.parent or is_child
+        is_rebuilt = (is_broken or is_inside) and self._start_next_attempt(attempt.wave)
+        if is_broken and not is_rebuilt:
+            state.outcome = SecureSumOutcome(wire.SILENT, (name,))
 
     # ------------------------------------------------------------------ totals of neighbours
 
     def _wants(self, key: RosterKey) -> bool:
-        limit = self.twin.find_round_limit(self._number, in_step=True)
+        limit = self.twin.inbox.find_round_limit(self._number, in_step=True)
         oldest = 0 if self.summand.is_cumulative else self._number
         is_open = self.summand.is_cumulative or self._get_round().outcome is None
         return is_open and oldest <= key[0] <= limit and self.contributor.is_missing_result(key)
@@ -520,7 +454,7 @@ class TreeSum(Exchange[TreeSumState]):
                 self.served.add(entry)
                 payload = self._wire.pack_member_list(total.roster, total.values)
                 number = self.twin.send_message(self._now, name, TOTAL, payload)
-                self._unconfirmed[number] = name, TOTAL, 1, total.roster.key
+                self._unconfirmed[number] = name, (TOTAL, total.roster.key), TRIES
 
     # ------------------------------------------------------------------ the tree
 
@@ -531,16 +465,11 @@ class TreeSum(Exchange[TreeSumState]):
             outcome = SecureSumOutcome(wire.SILENT, removed)
             twin.emit(outcome.describe_abort(now, twin.name, self._number))
         self.contributor.drop_expired_contribution()
-        due = now + twin.get_round().head_start
-        self.round = SumRound(
-            dict.fromkeys(filter(twin.keys.has_public_keys, self._neighbours), due),
-            ends_at=due + DEADLINES_PER_TWIN * len(twin.settings.everyone) * self._deadline,
-            beat_at=now + self._deadline / BEATS_PER_DEADLINE,
-        )
+        self.round = SumRound(**self._start_timers())
         keys = {total.roster.key for total in self.contributor.state.totals}
         self.served = {entry for entry in self.served if entry[1] in keys}
 
-    def _advance(self) -> None:
+    def _run_stages(self) -> None:
         """Update the twin's position in the tree, and complete every stage that is ready."""
         self._catch_up()
         self._choose_wave()
@@ -566,7 +495,7 @@ class TreeSum(Exchange[TreeSumState]):
         number = self._number
         if self._get_round().attempt.stage != CALLING:
             return
-        limit = twin.find_round_limit(number, in_step=True)
+        limit = twin.inbox.find_round_limit(number, in_step=True)
         ahead = [
             status.round
             for _, status in self.statuses.values()
@@ -579,28 +508,21 @@ class TreeSum(Exchange[TreeSumState]):
     def _choose_wave(self) -> None:
         """Join the best tree that a neighbour offers, or become a root if none is more central."""
         state = self._get_round()
-        ranks = self._ranks
         attempt = state.attempt
-
-        def rank_wave(wave: Wave) -> tuple[float, ...]:
-            return (-wave[0], ranks[wave[1]]) if wave[1] else (math.inf,)
-
         present = [name for name in state.heard_at if not self._has_left(name)]
         # After replying to the roll call, follow only the parent or a later attempt.
         waves = {
             name: status.wave
             for name in present
             if (status := self._get_status(name))
-            and rank_wave(status.wave) < rank_wave(attempt.wave)
             if attempt.stage == CALLING
             or name == attempt.parent
             or status.wave[0] > attempt.wave[0]
         }
-        if waves:
-            best = min(waves, key=lambda name: (rank_wave(waves[name]), ranks[name]))
-            self._join(waves[best], best)
-        elif attempt.wave == NO_WAVE and all(ranks[n] > ranks[self.twin.name] for n in present):
-            self._join((0, self.twin.name), None)
+        self._elect(attempt.wave, waves, present)
+
+    def _name_root(self, root: str) -> str:
+        return root
 
     def _join(self, wave: Wave, parent: str | None) -> None:
         state = self._get_round()
@@ -722,7 +644,7 @@ class TreeSum(Exchange[TreeSumState]):
                 status = state.told[attempt.parent] = self._build_status(attempt.parent)
                 payload = self._wire.pack_status(replace(status, roster=roster), words)
                 number = self.twin.send_message(self._now, attempt.parent, SUBTOTAL, payload)
-                self._unconfirmed[number] = attempt.parent, SUBTOTAL, 1, None
+                self._unconfirmed[number] = attempt.parent, (SUBTOTAL, None), TRIES
             return
         # At the root all contributions are included, so the masks should have cancelled.
         values = None if words is None else decode_total(words)
@@ -794,19 +716,12 @@ class TreeSum(Exchange[TreeSumState]):
     def _keep_waiting(self) -> None:
         """Send changed statuses and any heartbeat that is due, and set the next timer."""
         state = self._get_round()
-        now = self._now
-        if now >= state.beat_at:
-            state.told = {}
-            state.beat_at = now + self._deadline / BEATS_PER_DEADLINE
+        self._beat_if_due()
         for name in sorted(state.heard_at):
             is_needed = name == state.source or not self._has_left(name)
             if is_needed and state.told.get(name) != self._build_status(name):
                 self._send_status(name)
-        overdue = [state.heard_at[name] + self._deadline for name in self._list_awaited()]
-        at = max(now, min([state.beat_at, *overdue]))
-        if at < state.wake_at or state.wake_at <= now:
-            state.wake_at = at
-            self.twin.emit(io.SetTimer(at, io.Deadline(self._number)))
+        self._set_timer()
 
     def _build_status(self, name: str) -> TreeSumStatus:
         """Build the status message for one neighbour.
@@ -835,14 +750,4 @@ class TreeSum(Exchange[TreeSumState]):
         if self.round:
             self.round.told[name] = status
         number = self.twin.send_message(self._now, name, STATUS, self._wire.pack_status(status))
-        self._unconfirmed[number] = name, STATUS, tries, None
-
-    @property
-    def _number(self) -> int:
-        """The number of the current round, or of the next round if none is in progress."""
-        current = self.twin.current_round
-        return current.number if current else self.twin.completed
-
-    def _get_round(self) -> SumRound:
-        assert self.round is not None
-        return self.round
+        self._unconfirmed[number] = name, (STATUS, None), tries

@@ -18,9 +18,9 @@ from p2pftl.core.errors import MessageError
 from p2pftl.core.events import SecureSumAborted
 from p2pftl.twin.interfaces import Bytes
 from p2pftl.twin.secure_aggregation.masking import Roster, RosterKey
+from p2pftl.twin.spanning_tree import LAST_ATTEMPT
 
 MAX_ROUND = 2**31
-LAST_ATTEMPT = 3
 
 Wave = tuple[int, str]
 """Identifier of a tree: the zero-based attempt, and the root's name ("" if not yet known)."""

@@ -51,7 +51,7 @@ def build_twin(scenario: Path) -> Any:
 
 def play_round(twin: Any) -> None:
     twin.handle(0.0, io.RoundDue())
-    twin.handle(1.0, io.TrainingEnded(twin.train()))
+    twin.handle(1.0, io.TrainingEnded(twin.work.describe_training().run()))
     twin.finish_round(2.0, received=0)
 
 
@@ -63,12 +63,14 @@ def test_twin_with_stateful_algorithm_trains_same_model_after_crash_recovery(
     scenario = write_textbook_scenario(tmp_path, algorithm=algorithm, method=method)
     original = build_twin(scenario)
     play_round(original)
-    original.set_vector(original.vector * np.float32(0.9))  # as if merged with other models
+    original.model.set_vector(original.vector * np.float32(0.9))  # as if it had merged
     restored = build_twin(scenario)
     restored.restore(original.snapshot(), 2)
     for twin in (original, restored):
         play_round(twin)
-    np.testing.assert_array_equal(restored.scored_model.vector, original.scored_model.vector)
+    np.testing.assert_array_equal(
+        restored.work.scored_model.vector, original.work.scored_model.vector
+    )
 
 
 @pytest.mark.slow

@@ -24,8 +24,8 @@ from p2pftl.topology.links import Link
 from p2pftl.twin import io
 from p2pftl.twin.absence import RoundState
 from p2pftl.twin.cloud_interfaces import Upload
-from p2pftl.twin.messaging import make_round_header_template
 from p2pftl.twin.settings import CloudSettings
+from p2pftl.twin.spanning_tree import LAST_ATTEMPT
 from p2pftl.twin.transport.messages import PlainMessage
 from p2pftl.twin.twin import Twin
 from tests.support.cases import keep_fast, slow
@@ -173,7 +173,7 @@ def test_tree_aggregation_finishes_when_partial_sum_of_child_is_rejected(tmp_pat
     run = make_run(topologies.Line(5), max_samples={"ct-05": 1})
     outcome, others = simulate(run, tmp_path), run.names[:4]
     assert_one_model(outcome, others, average_starts(others))
-    assert find_end(outcome, others) < (tree.LAST_ATTEMPT + 2) * DEADLINE
+    assert find_end(outcome, others) < (LAST_ATTEMPT + 2) * DEADLINE
 
 
 @pytest.mark.parametrize("dead", ["root", slow("relay"), slow("leaf")])
@@ -285,10 +285,8 @@ def test_tree_aggregation_rejects_invalid_messages(
     )
     payload = payload[: len(payload) - said["cut"]]
     about = RoundState(0, 0, False, training_samples=said["samples"])
-    draft = make_round_header_template(
-        said["kind"], 0.0, about, run.settings, LAYOUT.digest, said["ranges"], 1
-    )
-    header = replace(draft, sender=sender.name, incarnation=1, receiver="ct-01")
+    draft = sender.outbox.build_header(said["kind"], 0.0, about)
+    header = replace(draft, receiver="ct-01", ranges=said["ranges"])
     message = PlainMessage(header, payload, 0)  # an attacker ignores the topology
     [event] = receiver.handle(0.1, io.Received(sender.name, message, 0.0))
     assert getattr(event, "code", None) == code

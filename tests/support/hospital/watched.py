@@ -96,7 +96,7 @@ def kill_after(moment: str, function: Any, *given: Any) -> Any:
 
 if __name__ == "__main__":
     Path(SEEN_FOLDER).mkdir(exist_ok=True)
-    moments = MOMENTS | {"embedded": "p2pftl.twin.twin:Twin.train"}
+    moments = MOMENTS | {"embedded": "p2pftl.twin.jobs:TrainingJob.run"}
     killers = [(target, partial(kill_after, moment)) for moment, target in moments.items()]
     sys.meta_path.insert(0, Wrappers([*watch(), *killers]))
     from p2pftl.cli.main import main

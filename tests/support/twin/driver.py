@@ -11,6 +11,7 @@ from p2pftl.policies.pace import Synchronous
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.topologies import Complete
 from p2pftl.twin import io
+from p2pftl.twin.jobs import ScoringJob
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from tests.support.toys import Outcome, Toy, toy
@@ -72,7 +73,12 @@ class Driver:
                     case io.SetTimer():
                         push(name, output.at, output.event)
                     case io.StartTraining():
-                        push(name, now + self.training_time, io.TrainingEnded(peers[name].train()))
+                        job = peers[name].work.describe_training()
+                        push(name, now + self.training_time, io.TrainingEnded(job and job.run()))
+                    case ScoringJob():
+                        scored = io.ScoringEnded(output, output.run())
+                        told += scored.events
+                        assert not peers[name].handle(now, scored)
                     case io.Send(header):
                         self.sent.append(output)
                         delivered_at = None if header.kind == self.denied else now + LATENCY

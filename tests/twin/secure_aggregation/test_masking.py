@@ -103,7 +103,7 @@ def train(twin: Twin) -> Contributor:
     """Start a twin, and let it finish the training of its next round."""
     twin.handle(0.0, io.Start())
     twin.handle(0.0, io.RoundDue())
-    twin.handle(0.0, io.TrainingEnded(twin.train()))
+    twin.handle(0.0, io.TrainingEnded(twin.work.describe_training().run()))
     assert isinstance(twin.exchange, TreeSum)
     return twin.exchange.contributor
 
