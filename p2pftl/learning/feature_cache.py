@@ -142,10 +142,6 @@ class CachedFeatures:
             weakref.finalize(view.cohort, self._view_keys.pop, key, None)
         return self._view_keys[key]
 
-    def has_joined_vectors(self, cohort: Cohort) -> bool:
-        """Return whether the cohort's feature vectors are in memory as one tensor."""
-        return self.memory.has_spare(self._view_keys.get((id(cohort), None)))
-
     def rescan_view(self, view: AugmentedView) -> AugmentedView:
         """Return a view with one random rescan of each image of `view`.
 
@@ -269,6 +265,14 @@ class FrozenLayers:
             self._fetch(wanted, shape, lambda part: view.read_images(rows[part], network.device))
         )
         return attach_covariates(features, covariates)
+
+    def read_vectors(self, view: AugmentedView, rows: Rows | slice) -> Tensor:
+        """Return the head's inputs [N, width] in float32 on the CPU. They must not be changed."""
+        if (kept := self._keep_joined(view)) is not None and not self.cache.network.covariates:
+            return kept[rows].float()
+        parts = _split_rows(np.arange(len(view))[rows], view.cohort.inference_batch)
+        self.prefetch(view)
+        return torch.cat([self.read_features(view, part).float() for part in parts])
 
     def iterate_features(self, view: AugmentedView, batches: Iterable[Rows]) -> Iterator[Tensor]:
         """Yield the features of each batch of rows, with one cache lookup for each image.

@@ -58,10 +58,6 @@ class MemoryStore:
         self._stats.memory_bytes += tensor.nbytes + ENTRY_BYTES
         self._evict()
 
-    def has_spare(self, key: Hashable) -> bool:
-        """Return whether a spare tensor of any version is kept under `key`."""
-        return key in self._spare
-
     def keep_spare(
         self, key: Hashable, size: int, make: Callable[[], Tensor | None], version: Hashable
     ) -> Tensor | None:

@@ -178,6 +178,25 @@ class Task(Protocol):
         ...
 
 
+StackedTraining = tuple[Task, Vector, int, CurrentData, OptimizerState | None]
+"""A twin's task, and the arguments of its `train_locally`."""
+
+
+@runtime_checkable
+class StackingTask(Protocol):
+    """A task that trains faster together with the tasks of other twins, to the same result."""
+
+    def can_stack(self, round: int, data: CurrentData) -> bool:
+        """Return whether a round's training may be passed to `train_stacked`."""
+        ...
+
+    def train_stacked(
+        self, trainings: Sequence[StackedTraining]
+    ) -> Sequence[LocalTrainingResult | TrainingDiverged]:
+        """Return the result of each training, whose tasks all have this type."""
+        ...
+
+
 @runtime_checkable
 class LastRoundAwareTask(Protocol):
     """A task that needs to know the last round, which early stopping can bring forward."""

@@ -19,7 +19,7 @@ from p2pftl.topology.uplink import QUEUE_TYPES, SendQueue
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import CHECKPOINT_TYPES, PeerCheckpoint
 from p2pftl.twin.cloud import Cloud
-from p2pftl.twin.jobs import ScoringJob
+from p2pftl.twin.jobs import ScoringJob, TrainingOutcome
 from p2pftl.twin.sealing import Sealer
 from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader, PlainMessage
 from p2pftl.twin.transport.wire_format import Message
@@ -145,15 +145,16 @@ class SimulatedParticipant:
         return self._build_step_result(round_done=self.peer.completed > completed)
 
     def compute_training(self) -> io.TrainingEnded:
-        """Run the pending local training, or return its cached result.
-
-        An executor may call this early, to train several twins in parallel.
-        """
+        """Run the pending local training, unless a worker has handed in its outcome."""
         assert self.twin is not None
         if self._computed is None:
             job = self.twin.work.describe_training()
             self._computed = io.TrainingEnded(job and job.run())
         return self._computed
+
+    def hand_in_training(self, outcome: TrainingOutcome) -> None:
+        """Keep the outcome of the pending local training until it ends in virtual time."""
+        self._computed = io.TrainingEnded(outcome)
 
     def save_checkpoint(self) -> ParticipantCheckpoint:
         """Return the participant's complete state, for `load_checkpoint`."""

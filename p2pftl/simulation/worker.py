@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from typing import Any, Protocol, cast
 
@@ -22,8 +23,11 @@ from p2pftl.simulation.participant import ParticipantCheckpoint, SimulatedPartic
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.io import Peer
+from p2pftl.twin.jobs import TrainingJob, run_stacked
 from p2pftl.twin.security.keys import KeyStore, PrivateKeys
 from p2pftl.twin.twin import Twin
+
+MAX_STACKED_JOBS = 32  # their features are in memory together
 
 
 class ParticipantBuilder(Protocol):
@@ -262,12 +266,32 @@ class Worker:
         return step
 
     def train_locally(self, name: str) -> None:
-        """Run a participant's pending local training, and record how long it took."""
-        del self._started_trainings[name]
+        """Run a participant's pending local training, and any others that can share its stack."""
         started_at = time.monotonic()
         with label_activities(name):
-            self.members[name].compute_training()
-        self._training_times[name] = time.monotonic() - started_at
+            jobs = self._describe_stack(name)
+            if jobs:
+                for job, outcome in zip(jobs, run_stacked(jobs), strict=True):
+                    self.members[job.twin].hand_in_training(outcome)
+            else:
+                self.members[name].compute_training()
+        names = [job.twin for job in jobs] or [name]
+        for one in names:
+            del self._started_trainings[one]
+            self._training_times[one] = (time.monotonic() - started_at) / len(names)
+
+    def _describe_stack(self, name: str) -> list[TrainingJob]:
+        """Return the job of `name` and of other twins that wait, or none if it cannot stack."""
+        others = (other for other in self._started_trainings if other != name)
+        jobs = []
+        for one in (name, *islice(others, MAX_STACKED_JOBS - 1)):
+            twin = self.members[one].twin if one in self.members else None
+            job = twin.work.describe_training() if twin else None
+            if job and job.can_stack:
+                jobs.append(job)
+            elif one == name:
+                break
+        return jobs
 
     def enqueue_message(self, envelope: MessageInTransit) -> None:
         """Queue a message for its receiver, which must be in this worker."""

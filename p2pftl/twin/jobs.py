@@ -15,6 +15,7 @@ from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
     OptimizerState,
+    StackingTask,
     Task,
     TrainingDiverged,
 )
@@ -51,6 +52,18 @@ class TrainingJob:
     privacy: PrivacyBudget | None
     open_session: Callable[[], AlgorithmSession] | None
 
+    @property
+    def can_stack(self) -> bool:
+        """Whether the job is quick, and quicker still together with others; see `run_stacked`."""
+        started = self.started
+        is_plain = not (self.privacy or self.open_session or started.teachers)
+        task = self.task
+        return (
+            is_plain
+            and isinstance(task, StackingTask)
+            and task.can_stack(started.round, started.data)
+        )
+
     def run(self) -> TrainingOutcome:
         """Train, and check the result; see `p2pftl.twin.training_check`."""
         vector = self.model.vector
@@ -66,17 +79,44 @@ class TrainingJob:
                 result = trainer.train_locally(vector, started.round, data, state, **options)
             if result and session:
                 result = session.finish_training(result)
-            return result and self._check(vector, result)
+        except TrainingDiverged as error:
+            return error
+        return self.check(vector, result)
+
+    def check(self, before: Vector, outcome: TrainingOutcome) -> TrainingOutcome:
+        """Return the outcome of a training that began with `before`, as the twin judges it."""
+        settings = self.settings
+        started = self.started
+        if not isinstance(outcome, LocalTrainingResult) or self.twin not in settings.checked_twins:
+            return outcome
+        try:
+            with use_threads(settings.threads):
+                return check_training(
+                    self.task,
+                    before,
+                    outcome,
+                    started.round,
+                    started.data,
+                    settings.metrics.leading,
+                )
         except TrainingDiverged as error:
             return error
 
-    def _check(self, before: Vector, result: LocalTrainingResult) -> LocalTrainingResult:
-        if self.twin not in self.settings.checked_twins:
-            return result
-        started = self.started
-        leading = self.settings.metrics.leading
-        with use_threads(self.settings.threads):
-            return check_training(self.task, before, result, started.round, started.data, leading)
+
+def run_stacked(jobs: Sequence[TrainingJob]) -> list[TrainingOutcome]:
+    """Run jobs of one run that `can_stack`. Each has the outcome that its own `run` would give."""
+    first = jobs[0]
+    assert isinstance(first.task, StackingTask)
+    trainings = [
+        (job.task, job.model.vector, job.started.round, job.started.data, job.optimizer_state)
+        for job in jobs
+    ]
+    with use_threads(first.settings.threads):
+        outcomes = first.task.train_stacked(trainings)
+    return [
+        job.check(vector, outcome)
+        for job, (_, vector, *_), outcome in zip(jobs, trainings, outcomes, strict=True)
+    ]
 
 
 @dataclass(frozen=True)

@@ -90,10 +90,22 @@ def _check_node(node: ast.AST) -> Iterator[str]:
     match node:
         case ast.Call(func=ast.Name(id=name)) if name in FORBIDDEN_BUILTINS:
             yield f"{node.lineno}: {name} runs text as code"
+        case ast.Attribute(ctx=ast.Store(), value=owner) if _is_twin(owner):
+            yield f"{node.lineno}: assigns to a twin; call one of its methods"
         case ast.keyword(arg=str(name)) if re.match(r"_[a-z]", name):
             yield f"{node.lineno}: private argument {name}"
         case ast.keyword(arg="allow_pickle", value=value) if ast.unparse(value) != "False":
             yield f"{node.lineno}: nothing may be unpickled"
+
+
+def _is_twin(node: ast.expr) -> bool:
+    """Return whether an expression names a twin or one of its parts, as `twin.model` does."""
+    match node:
+        case ast.Name(id="twin" | "_twin") | ast.Attribute(attr="twin" | "_twin"):
+            return True
+        case ast.Attribute(value=owner):
+            return _is_twin(owner)
+    return False
 
 
 def _check_density(node: ast.AST) -> Iterator[str]:

@@ -48,6 +48,8 @@ def test_every_part_of_a_divided_package_has_a_layer() -> None:
         "[row for row in (rows if wanted else ())]",
         "suffix = 's' * (count != 1)",
         "notes = [note] * twin.is_late",
+        "twin.completed += 1",
+        "_, self.twin.model.shared = merge(own)",
     ],
 )
 def test_source_linter_detects_forbidden_patterns(tmp_path: Path, line: str) -> None:

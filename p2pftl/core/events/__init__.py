@@ -8,6 +8,7 @@ May import `plugins`.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
+from operator import itemgetter
 from typing import Any
 
 import msgpack
@@ -63,7 +64,7 @@ from p2pftl.core.formats.runs import DIGESTED_CONSTANTS, EVENT_LOG
 
 EVENT_TYPES: dict[str, type[Event]] = {kind.__name__: kind for kind in Event.__subclasses__()}
 
-
+_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _FIELDS = {kind: sorted(item.name for item in fields(kind)) for kind in EVENT_TYPES.values()}
 _DIGEST_FIELDS = {
     kind: sorted(item.name for item in fields(kind) if item.metadata.get("digest", True))
@@ -98,16 +99,17 @@ def serialize_for_run_hash(event: Event, packed: bytes) -> bytes:
 
 
 def _pack_fields(event: Event, names: Sequence[str], constants: Mapping[str, object]) -> bytes:
-    content = _sort_keys({**constants, **{name: getattr(event, name) for name in names}})
+    values = {**constants, **vars(event)}
+    content = _sort_keys({name: values[name] for name in (*constants, *names)})
     packed: bytes = msgpack.packb([type(event).__name__, content], use_bin_type=True)
     return packed
 
 
-def _sort_keys(value: object) -> object:
-    if value is None or isinstance(value, str | int | float):
-        return value
-    if isinstance(value, Mapping):
-        return {key: _sort_keys(value[key]) for key in sorted(value)}
+def _sort_keys(value: Any) -> Any:
+    # Nearly all values are scalars, for which a call would take most of an event's time.
+    if isinstance(value, dict | Mapping):
+        items = sorted(value.items(), key=itemgetter(0))
+        return {key: one if type(one) in _SCALARS else _sort_keys(one) for key, one in items}
     if isinstance(value, list | tuple):
-        return [_sort_keys(item) for item in value]
+        return [one if type(one) in _SCALARS else _sort_keys(one) for one in value]
     return value

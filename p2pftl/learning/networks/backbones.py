@@ -49,6 +49,8 @@ class StagedNetwork(GroupedNetwork):
         removed_tensors: names of the original network's tensors that `model.embedding` left out
     """
 
+    has_plain_groups = True
+
     def __init__(
         self,
         module: nn.Module,

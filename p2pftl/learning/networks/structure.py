@@ -57,12 +57,14 @@ class GroupedNetwork(nn.Module):
         image_channels: number of the input's channels that precede the covariates, if there are any
         unread: paths of the modules that the output does not depend on. They keep their initial
             values, because a later task or another embedding may read them.
+        has_plain_groups: whether the last group only calls its modules, one after the other
     """
 
     groups: tuple[tuple[str, ...], ...]
     covariates = 0
     image_channels = 1
     unread: tuple[str, ...] = ()
+    has_plain_groups = False
 
     def forward(self, images: Tensor) -> Tensor:
         end = len(self.groups)

@@ -291,9 +291,9 @@ class NetworkLearner(Learner):
         cohort = self.cohort("train", data)
         if head is None or not len(cohort):
             return vector
-        tensors = self.layout.unflatten(vector)
-        if tensors[head + SHARE][0] > MIN_SHARE:
+        if vector[self.layout.ranges([head + SHARE])[0][0]] > MIN_SHARE:
             return vector
+        tensors = self.layout.unflatten(vector)
         # These statistics are sent without noise, so the ledger chooses the patients.
         everyone = np.ones(len(cohort), np.bool_)
         rows = self.ledger.select_images_for_noiseless_sharing(

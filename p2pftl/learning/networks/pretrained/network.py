@@ -104,6 +104,8 @@ class PretrainedNetwork(GroupedNetwork):
         levels: the depths that the head sees
     """
 
+    has_plain_groups = True
+
     def __init__(self, backbone: Backbone, spec: PretrainedSpec, outputs: int) -> None:
         super().__init__()
         assert spec.size is not None
