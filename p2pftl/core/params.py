@@ -2,10 +2,10 @@
 
 import hashlib
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -196,54 +196,42 @@ def merge_ranges(*range_sets: Ranges) -> Ranges:
 
 
 def weighted_sum(
-    vectors: Sequence[Vector],
-    weights: Sequence[float],
-    reference: Vector | None = None,
-    *,
-    divisor: float = 1.0,
+    vectors: Sequence[Vector], weights: Sequence[float], *, divisor: float = 1.0
 ) -> Vector:
-    """Return reference + sum_k weights_k (vectors_k - reference). The reference defaults to 0.
+    """Return sum_k weights_k vectors_k / divisor.
 
     The terms are added in the given order, in float64, and rounded once. This is done chunk by
     chunk, so that each vector is read once and no temporary array is as long as the result.
-
-    Args:
-        divisor: divides the result before it is rounded
     """
-    result = np.empty(len(vectors[0] if reference is None else reference), np.float32)
-    buffer = np.empty((3, min(len(result), _CHUNK_SIZE)), np.float64)
-    for start in range(0, len(result), _CHUNK_SIZE):
-        rows = slice(start, start + _CHUNK_SIZE)
-        total = _accumulate_sum(
-            [vector[rows] for vector in vectors],
-            weights,
-            None if reference is None else reference[rows],
-            buffer[:, : len(result) - start],
-        )
-        if divisor != 1:
-            total /= divisor
-        np.copyto(result[rows], total, "same_kind")
+    result = np.empty(len(vectors[0]), np.float32)
+    for rows, (total, term) in _iterate_chunks(len(result), np.float64):
+        for vector, weight in zip(vectors, weights, strict=True):
+            total += np.multiply(vector[rows], weight, out=term, dtype=np.float64)
+        np.divide(total, divisor, out=result[rows], casting="same_kind")
     return result
 
 
-_CHUNK_SIZE = 16_384  # elements: three float64 rows of them fit into the cache of a core
+def move_towards(start: Vector, vectors: Sequence[Vector], weights: Sequence[float]) -> Vector:
+    """Return start + sum_k weights_k (vectors_k - start), adding the terms in the given order.
+
+    The differences are summed before `start` is added. Their rounding errors therefore shrink as
+    the models approach each other, and float32 is enough.
+    """
+    result = np.empty(len(start), np.float32)
+    for rows, (total, term) in _iterate_chunks(len(result), np.float32):
+        for vector, weight in zip(vectors, weights, strict=True):
+            np.subtract(vector[rows], start[rows], out=term)
+            total += np.multiply(term, np.float32(weight), out=term)
+        np.add(start[rows], total, out=result[rows])
+    return result
 
 
-def _accumulate_sum(
-    vectors: Sequence[Vector],
-    weights: Sequence[float],
-    reference: Vector | None,
-    buffer: npt.NDArray[np.float64],
-) -> npt.NDArray[np.float64]:
-    total: npt.NDArray[np.float64] = buffer[0]
-    term = buffer[1]
-    centre = buffer[2]
-    np.copyto(centre, 0.0 if reference is None else reference)
-    np.copyto(total, centre)
-    for vector, weight in zip(vectors, weights, strict=True):
-        np.copyto(term, vector)
-        if reference is not None:
-            np.subtract(term, centre, out=term)
-        np.multiply(term, weight, out=term)
-        np.add(total, term, out=total)
-    return total
+def _iterate_chunks(size: int, dtype: npt.DTypeLike) -> Iterator[tuple[slice, npt.NDArray[Any]]]:
+    """Yield the rows of each chunk of a vector, and two buffers of its length, the first all 0."""
+    buffers = np.empty((2, min(size, _CHUNK_SIZE)), dtype)
+    for start in range(0, size, _CHUNK_SIZE):
+        buffers[0] = 0
+        yield slice(start, start + _CHUNK_SIZE), buffers[:, : size - start]
+
+
+_CHUNK_SIZE = 32_768  # elements: two float64 rows of them fit into the cache of a core

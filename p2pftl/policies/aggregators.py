@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
-from p2pftl.core.params import Vector, weighted_sum
+from p2pftl.core.params import Vector, move_towards, weighted_sum
 from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
 
 # A round of training can reach the twin's optimum. More than twice that step would end further from
@@ -48,10 +48,10 @@ class WeightedMean(Aggregator):
     ) -> tuple[SharedModel, dict[str, float]]:
         ordered = _sort_by_sender(updates)
         weights = {update.sender: update.weight for update in ordered}
-        vector = weighted_sum(
+        vector = move_towards(
+            own.vector,
             [update.model.vector for update in ordered],
             [update.weight for update in ordered],
-            reference=own.vector,
         )
         return replace(own, vector=vector), weights
 

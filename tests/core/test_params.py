@@ -12,6 +12,7 @@ from p2pftl.core.params import (
     count_elements,
     gather_ranges,
     merge_ranges,
+    move_towards,
     ranges_cover_whole_vector,
     scatter_ranges,
     weighted_sum,
@@ -158,7 +159,7 @@ def test_weighted_sum_accumulates_in_float64_and_returns_float32() -> None:
         weighted_sum([tiny], [1.0, 2.0])
 
 
-@pytest.mark.parametrize("size", [0, 1, 16_383, 16_384, 16_385, 70_001])
+@pytest.mark.parametrize("size", [0, 1, 32_767, 32_768, 32_769, 70_001])
 def test_chunked_weighted_sum_is_bit_identical_to_naive_formula(size: int) -> None:
     own, *others = (np.random.default_rng(k).normal(size=size).astype(np.float32) for k in range(4))
     weights = [0.1, 0.3, 1 / 7]
@@ -167,7 +168,14 @@ def test_chunked_weighted_sum_is_bit_identical_to_naive_formula(size: int) -> No
         plain += weight * vector.astype(np.float64)
         around += weight * (vector.astype(np.float64) - own)
     assert weighted_sum(others, weights).tobytes() == plain.astype(np.float32).tobytes()
-    assert (
-        weighted_sum(others, weights, reference=own).tobytes()
-        == around.astype(np.float32).tobytes()
-    )
+    # Six roundings of terms below 4.
+    np.testing.assert_allclose(move_towards(own, others, weights), around, rtol=0, atol=2e-6)
+
+
+def test_moving_towards_nearby_models_rounds_only_once() -> None:
+    generator = np.random.default_rng(1)
+    own = generator.uniform(1, 1.9, 1000).astype(np.float32)
+    others = [own + generator.normal(0, 1e-3, 1000).astype(np.float32) for _ in range(7)]
+    exact = own + sum((other.astype(np.float64) - own) / 9 for other in others)
+    assert np.abs(move_towards(own, others, [1 / 9] * 7) - exact).max() < 1.01 * 2.0**-24
+    assert move_towards(own, [own] * 7, [1 / 9] * 7).tobytes() == own.tobytes()

@@ -1,14 +1,15 @@
 """Validate, deduplicate and decode received messages."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field, replace
+from weakref import WeakValueDictionary
 
 import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import count_elements
-from p2pftl.twin.interfaces import DecodedPayload
+from p2pftl.twin.interfaces import Bytes, DecodedPayload
 from p2pftl.twin.transport.messages import (
     MessageConstraints,
     MessageHeader,
@@ -25,6 +26,7 @@ A message older than all of them counts as a duplicate.
 
 
 EMPTY_DECODED_PAYLOAD = DecodedPayload(np.empty(0, np.float32))
+_sound_payloads = WeakValueDictionary[Hashable, Bytes]()  # a payload never changes
 
 
 @dataclass(frozen=True)
@@ -121,13 +123,21 @@ class Mailbox:
         else:
             codec = self.expectation.codecs[header.kind]
             decoded = codec.decode(message.payload.data, count_elements(header.ranges))
-        check_magnitudes(decoded.values)
-        if header.kind != "answer":  # a cloud may extrapolate, and its twins clip the result
-            check_variances(decoded, self.expectation.layout, header.ranges)
+        self._check_values(message, decoded)
         seen.add(header.seq)
         self.incarnations[header.sender] = header.incarnation
         self.seen[header.sender] = seen
         return ReceivedUpdate(header, decoded, arrived_at)
+
+    def _check_values(self, message: PlainMessage, decoded: DecodedPayload) -> None:
+        """Check the values of a payload, unless another receiver in this process has done so."""
+        header = message.header
+        reading = id(message.payload), header.kind, header.layout, header.ranges
+        if reading not in _sound_payloads:
+            check_magnitudes(decoded.values)
+            if header.kind != "answer":  # a cloud may extrapolate, and its twins clip the result
+                check_variances(decoded, self.expectation.layout, header.ranges)
+            _sound_payloads[reading] = message.payload
 
     def reject_duplicate_update(self, update: ReceivedUpdate) -> None:
         """Reject a second update that a sender sends for one round without having restarted.

@@ -153,14 +153,15 @@ class QuietDisplay:
         self._stream = stream or sys.stderr
 
     def __call__(self, event: Event) -> None:
-        self.run_state.apply_event(event)
+        self.replay(event)
         if isinstance(event, events.TwinLost) or (
             isinstance(event, events.Crashed) and not event.scripted
         ):
             print_text(self.run_state.notes[-1].text, self._stream)
 
     def replay(self, event: Event) -> None:
-        self.run_state.apply_event(event)
+        if isinstance(event, events.RunPlanned | events.TwinLost | events.Crashed):
+            self.run_state.apply_event(event)
 
     def show_note(self, text: str) -> None:
         """Do nothing."""
