@@ -52,7 +52,9 @@ def split_batch(batch: object) -> tuple[Tensor, Tensor] | None:
             pass
         case _:
             return None
-    return inputs.as_subclass(Tensor).detach().float(), targets.as_subclass(Tensor)
+    if type(inputs) is not Tensor or inputs.requires_grad:
+        inputs = inputs.as_subclass(Tensor).detach()
+    return inputs.float(), targets if type(targets) is Tensor else targets.as_subclass(Tensor)
 
 
 def inspect_item(item: object, batch: object) -> ItemFacts:

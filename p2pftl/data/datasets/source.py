@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self, cast
 
 from p2pftl.core import codes
@@ -27,6 +28,11 @@ class _BuiltDatasets:
     """The datasets that this process has built. Another process starts without them."""
 
     datasets: Sequence[SiteDataset] = ()
+
+    @cached_property
+    def places(self) -> dict[str, int]:
+        """The position of each dataset by its name, so that no site searches all of them."""
+        return {one.name: place for place, one in enumerate(self.datasets)}
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _BuiltDatasets, ()
@@ -146,7 +152,9 @@ class UserDatasets(DataSource):
         from p2pftl.data.datasets.cohort import make_cohort
 
         listed = cast("Sequence[DatasetSample]", samples)
-        return make_cohort(self._build_datasets(), listed, self.item_shape)
+        datasets = self._build_datasets()
+        places = sorted(self.built.places[name] for name in {sample.file for sample in listed})
+        return make_cohort([datasets[place] for place in places], listed, self.item_shape)
 
     def read_public_items(self) -> Cohort:
         """Return the items of `build_public`.
