@@ -41,12 +41,15 @@ class TopologyFile(TopologyPolicy):
             messages
         directed: whether an edge of a table or edge list means only that its source sends
         sha256: the expected hash of the file, which a run fills in
+        weighted: whether the `weight` of an edge is the weight that its target gives to the model
+            of its source, in place of `mixing`
     """
 
     path: str
     disconnected: bool = False
     directed: bool = False
     sha256: str | None = None
+    weighted: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "sha256", _pin_file(self.path, self.sha256))
@@ -60,16 +63,22 @@ class TopologyFile(TopologyPolicy):
         if self.directed:
             problem = "a GraphML file says itself whether it is directed"
             raise TopologyError(codes.INVALID_GRAPHML, problem, fix="remove topology.directed")
-        return read_graphml(self.path, disconnected=self.disconnected)
+        return read_graphml(self.path, disconnected=self.disconnected, weighted=self.weighted)
 
     def _convert(self, edges: list[Edge]) -> Topology:
         if all(f"{edge.source}{edge.target}".isdecimal() for edge in edges):
             edges = [one._replace(source=int(one.source), target=int(one.target)) for one in edges]
         graph: nx.Graph[Any] = nx.DiGraph() if self.directed else nx.Graph()
-        notes = add_edges(graph, edges)
+        notes = add_edges(graph, edges, weighted=self.weighted)
         names = name_twins(graph)
         return convert_graph(
-            "file", graph, names, disconnected=self.disconnected, where=self.path, notes=notes
+            "file",
+            [graph],
+            names,
+            disconnected=self.disconnected,
+            weighted=self.weighted,
+            where=self.path,
+            notes=notes,
         )
 
 

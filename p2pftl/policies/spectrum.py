@@ -16,6 +16,7 @@ from scipy.sparse import linalg as sla
 
 from p2pftl.core import codes
 from p2pftl.core.events.facts import TopologyInfo
+from p2pftl.topology.edge_weights import get_weight
 from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd, Mixing
 
 if TYPE_CHECKING:
@@ -31,13 +32,14 @@ MIN_SPECTRAL_GAP = 1e-9
 
 
 def build_mixing_matrix(
-    graph: Graph, policy: Mixing, device_statuses: Mapping[str, DeviceStatus] | None = None
+    graph: Graph, policy: Mixing | None, device_statuses: Mapping[str, DeviceStatus] | None = None
 ) -> sp.csr_array:
     """Return the mixing matrix W, twins in sorted order: one mixing step of all models X is W @ X.
 
     In a directed graph a twin receives from its in-neighbours, and degrees are in-degrees.
 
     Args:
+        policy: None for the weights on the graph's edges
         device_statuses: status of each twin's device, where it is known
     """
     names = sorted(graph)
@@ -46,14 +48,18 @@ def build_mixing_matrix(
         name: EdgeEnd(degree, (device_statuses or {}).get(name, DeviceStatus()))
         for name, degree in _count_neighbours(graph).items()
     }
+
+    def find_weight(sender: str, receiver: str) -> float:
+        if policy is None:
+            return float(get_weight(graph, sender, receiver))
+        return policy.weight(side[receiver], side[sender])
+
     senders = graph.pred if isinstance(graph, nx.DiGraph) else graph.adj
     rows = []
     columns = []
     values = []
     for i, name in enumerate(names):
-        given = [
-            (place[peer], policy.weight(side[name], side[peer])) for peer in sorted(senders[name])
-        ]
+        given = [(place[peer], find_weight(peer, name)) for peer in sorted(senders[name])]
         given.append((i, 1.0 - math.fsum(weight for _, weight in given)))
         rows += [i] * len(given)
         columns += [column for column, _ in given]
@@ -76,7 +82,7 @@ def spectral_gap(weights: MixingMatrix | sp.csr_array) -> float:
     return _sparse_gap(sp.csr_array(weights))
 
 
-def summarize_graph(graphs: Sequence[Graph], policy: Mixing) -> TopologyInfo:
+def summarize_graph(graphs: Sequence[Graph], policy: Mixing | None) -> TopologyInfo:
     """Return properties of the graph that are known before training.
 
     Args:

@@ -97,6 +97,7 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
         yield Conflict("topology", error.problem, error.fix, error.code, error.where)
         return
     yield from _caused_by("exchange", _check_directions(scenario, topology))
+    yield from _caused_by("topology", _check_edge_weights(scenario, topology))
     yield from _check_site_tests(scenario, topology.names)
     yield from _check_twin_names(scenario, topology.names)
     yield from find_attack_conflicts(scenario, topology.names)
@@ -419,6 +420,23 @@ def _check_directions(scenario: Scenario, topology: Topology) -> Iterator[Confli
         )
         fix = "give every edge both directions, or use method: gossip with aggregator: push_sum"
         yield Conflict("topology", problem, fix)
+
+
+def _check_edge_weights(scenario: Scenario, topology: Topology) -> Iterator[Conflict]:
+    """Check that the mixing weights on the edges are used, if the twins gossip."""
+    if not (topology.weighted and scenario.uses_gossip):
+        return
+    reason = "the topology states the mixing weights"
+    value, default = read_setting(scenario, "mixing")
+    if value != default:
+        yield Conflict("mixing", f"{reason} already")
+    if scenario.exchange:
+        yield Conflict("topology", f"{reason}, but this method uses none", "use method: gossip")
+    elif not scenario.aggregator.uses_mixing_weights:
+        yield Conflict("aggregator", f"{reason}, but this aggregator uses none")
+    if not (topology.static or scenario.pace.lockstep):
+        problem = f"{reason} of each round, but asynchronous twins merge the models of any round"
+        yield Conflict("pace", problem, "use pace: synchronous")
 
 
 def _check_site_tests(scenario: Scenario, twins: Sequence[str]) -> Iterator[Conflict]:

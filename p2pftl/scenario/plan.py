@@ -517,11 +517,12 @@ class Plan(Federation):
         # Imported here because it imports scipy, which would delay the start of Ray.
         from p2pftl.policies.spectrum import summarize_graph
 
-        facts = summarize_graph([topology.graph(k) for k in range(rounds)], self.scenario.mixing)
+        mixing = None if topology.weighted else self.scenario.mixing
+        facts = summarize_graph([topology.graph(k) for k in range(rounds)], mixing)
         return self._describe_partners() | {
             "kind": topology.kind,
             **facts,
-            "mixing": get_policy_name(self.scenario.mixing),
+            "mixing": get_policy_name(mixing) if mixing else "the edges' weights",
             "static": topology.static,
             "directed": topology.directed,
             "notes": [*topology.notes, *facts["notes"], *notes],

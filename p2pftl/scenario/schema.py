@@ -64,6 +64,7 @@ from p2pftl.scenario.sections import (
 )
 from p2pftl.scenario.source_task import SourceTask
 from p2pftl.scenario.twin_section import TwinSection, locate_model_errors
+from p2pftl.topology.conversion import apply_edge_attributes
 from p2pftl.topology.graph import Topology, TopologyPolicy
 from p2pftl.topology.incidents import Incident
 from p2pftl.topology.links import Link
@@ -410,9 +411,10 @@ class Scenario:
         Raises:
             TopologyError: if no graph can be built with these settings
         """
-        if self.uses_gossip:
-            return self.topology.build(self.seed)
-        return self.topology.build_without_partners(self.seed)
+        policy = self.topology
+        topology = (policy.build if self.uses_gossip else policy.build_without_partners)(self.seed)
+        is_built_in = type(policy).__module__.startswith("p2pftl.")
+        return topology if is_built_in else apply_edge_attributes(topology)
 
     def choose_pooling(self, classes: Sequence[str], *, has_bags: bool = True) -> Pooling | None:
         """Return how the task combines the predictions for images that are labelled together.

@@ -5,6 +5,7 @@ import re
 import unicodedata
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from numbers import Real
 from typing import Any
 
@@ -12,9 +13,9 @@ import networkx as nx
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, TopologyError, suggest_name
+from p2pftl.topology.edge_weights import BY_DIRECTION, WEIGHT, read_weights
 from p2pftl.topology.graph import (
-    Pair,
-    StaticGraph,
+    GraphSequence,
     Topology,
     build_graph,
     check_connected,
@@ -34,7 +35,7 @@ _RANGES = {
 }
 _DRAWING_ATTRIBUTES = {"id", "label", "pos", "x", "y", "z", "r", "g", "b", "color", "shape_type"}
 _HINTS = {
-    ("edge", "weight"): "the scenario key `mixing` sets the weights of the neighbours",
+    ("edge", "weight"): "for mixing weights, set the topology's `weighted` to true",
     ("node", "name"): "twins are named by their ids unless every node has a name",
     ("node", "speed"): "set it under the scenario key `twins`",
     ("node", "uplink"): "set it under the scenario key `uplink`",
@@ -43,52 +44,97 @@ _HINTS = {
 
 def convert_graph(
     kind: str,
-    graph: nx.Graph[Any],
+    graphs: Sequence[nx.Graph[Any]],
     names: Mapping[Any, str],
     *,
     disconnected: bool = False,
+    weighted: bool = False,
     where: str = "",
     notes: Sequence[str] = (),
 ) -> Topology:
-    """Return the static topology of a graph without parallel edges.
+    """Return the topology in which graphs of the same nodes, without parallel edges, take turns.
 
     The node attribute `region` becomes a group. The edge attributes latency, jitter [s], bandwidth
-    [bytes/s], loss and duplication override the scenario's link. A directed graph in which every
-    edge has its opposite counts as undirected, with links that may differ by direction.
+    [bytes/s], loss and duplication override the scenario's link. Directed graphs in which every
+    edge has its opposite count as undirected, with links and weights that may differ by direction.
 
     Args:
         names: the twin name of each node, in the order of the topology
-        disconnected: whether to allow twins that cannot reach each other
+        disconnected: whether to allow twins that cannot reach each other in any number of rounds
+        weighted: see `Topology`
         where: the origin of the graph, for errors
 
     Raises:
         TopologyError: E202 for a self-loop, E204, E209, or E212 for an invalid attribute
     """
-    check_graph_size(len(graph), graph.number_of_edges())
-    links: dict[Pair, LinkOverride] = {}
-    for source, target, own in graph.edges(data=True):
-        attributes = graph.graph.get("edge_default", {}) | own  # networkx applies no <default>
-        if values := read_link_values(source, target, attributes, where):
-            links[names[source], names[target]] = LinkOverride(**values)
-            if not graph.is_directed():
-                links[names[target], names[source]] = LinkOverride(**values)
+    check_graph_size(len(names), sum(graph.number_of_edges() for graph in graphs))
+    links = collect_links(graphs, where, weighted=weighted)
     order = tuple(names.values())
     positions = {node: k for k, node in enumerate(names)}
-    directed = not all(graph.has_edge(b, a) for a, b in graph.edges)
-    edges = ((positions[a], positions[b]) for a, b in graph.edges)
-    plain = build_graph(order, edges, directed=directed)
+    directed = not all(graph.has_edge(b, a) for graph in graphs for a, b in graph.edges)
+    edges = [[(positions[a], positions[b]) for a, b in one.edges if a != b] for one in graphs]
+    plain = [build_graph(order, own, directed=directed) for own in edges]
+    if weighted:
+        for graph, named in zip(graphs, plain, strict=True):
+            weights = read_weights(graph, where).items()
+            named.graph[BY_DIRECTION] = {(names[a], names[b]): one for (a, b), one in weights}
     if not disconnected:
-        check_connected(plain, where=where, fix="add links, or set topology.disconnected: true")
+        union = plain[0] if len(plain) == 1 else nx.compose_all(plain)
+        check_connected(union, where=where, fix="add links, or set topology.disconnected: true")
     return Topology(
         kind,
         tuple(sorted(order)),
-        StaticGraph(plain),
+        GraphSequence(tuple(plain)),
         order,
         directed=directed,
-        links=links,
-        groups={names[node]: region for node, region in read_regions(graph).items()},
-        notes=(*notes, *note_unused_attributes(graph), *warn_if_single_twin(order)),
+        period=len(plain),
+        links={(names[a], names[b]): link for (a, b), link in links.items()},
+        groups={names[node]: region for node, region in read_regions(graphs[0]).items()},
+        notes=(*notes, *note_unused_attributes(graphs, weighted), *warn_if_single_twin(order)),
+        weighted=weighted,
     )
+
+
+def apply_edge_attributes(topology: Topology) -> Topology:
+    """Return a user's own topology with the links that its edges set, and notes on the rest.
+
+    Raises:
+        TopologyError: E202 for a self-loop, E212 for an invalid attribute
+    """
+    graphs = [topology.graph(round) for round in range(topology.period or 1)]
+    links = collect_links(graphs, "topology")
+    if links and not topology.period:
+        problem = "the edges set their links, but the graph never repeats"
+        fix = "give the topology a period, or state all links in Topology(links=...)"
+        raise TopologyError(codes.INVALID_GRAPH_ATTRIBUTE, problem, where="topology", fix=fix)
+    notes = dict.fromkeys((*topology.notes, *note_unused_attributes(graphs, topology.weighted)))
+    groups = read_regions(graphs[0]) | dict(topology.groups)
+    return replace(topology, links=links | dict(topology.links), groups=groups, notes=(*notes,))
+
+
+def collect_links(
+    graphs: Iterable[nx.Graph[Any]], where: str, *, weighted: bool = False
+) -> dict[tuple[Any, Any], LinkOverride]:
+    """Return the link from one node to another, for each edge that sets one.
+
+    Raises:
+        TopologyError: E202 for a self-loop, E212 for an invalid value or two for the same link
+    """
+    links: dict[tuple[Any, Any], LinkOverride] = {}
+    for graph in graphs:
+        for source, target, own in graph.edges(data=True):
+            attributes = graph.graph.get("edge_default", {}) | own  # networkx applies no <default>
+            values = read_link_values(source, target, attributes, where, weighted=weighted)
+            if not values:
+                continue
+            link = LinkOverride(**values)
+            if links.setdefault((source, target), link) != link:
+                problem = f"the link {source!a:.64} - {target!a:.64} differs between the graphs"
+                fix = "give it the same settings in all, and script changes as incidents"
+                raise TopologyError(codes.INVALID_GRAPH_ATTRIBUTE, problem, where=where, fix=fix)
+            if not graph.is_directed():
+                links[target, source] = link
+    return links
 
 
 def sort_nodes(graph: nx.Graph[Any]) -> list[Any]:
@@ -143,13 +189,23 @@ def _make_name(label: str) -> str:
 
 
 def read_link_values(
-    source: Hashable, target: Hashable, attributes: Mapping[str, object], where: str
+    source: Hashable,
+    target: Hashable,
+    attributes: Mapping[str, object],
+    where: str,
+    *,
+    weighted: bool = False,
 ) -> dict[str, float]:
     """Return the attributes of an edge that are settings of a link.
+
+    Args:
+        weighted: whether a self-loop may state the weight of a twin's own model
 
     Raises:
         TopologyError: E202 for a self-loop, E212 for an invalid value
     """
+    if source == target and weighted:
+        return {}
     if source == target:
         problem = f"the graph has an edge from {source!a:.64} to itself"
         raise TopologyError(codes.SELF_LOOP, problem, where=where, fix="remove it")
@@ -167,11 +223,12 @@ def read_link_values(
     return values
 
 
-def note_unused_attributes(graph: nx.Graph[Any]) -> Iterable[str]:
+def note_unused_attributes(graphs: Sequence[nx.Graph[Any]], weighted: bool) -> Iterable[str]:
     """Yield a note for each attribute that has no effect, except those of drawing programs."""
-    nodes = [own for _, own in graph.nodes(data=True)]
-    edges = [own for _, _, own in graph.edges(data=True)]
-    used = {"node": {"region"}, "edge": set(_RANGES)}
+    graph = graphs[0]
+    nodes = [own for one in graphs for _, own in one.nodes(data=True)]
+    edges = [own for one in graphs for _, _, own in one.edges(data=True)]
+    used = {"node": {"region"}, "edge": {*_RANGES, WEIGHT} if weighted else {*_RANGES}}
     if all("name" in node for node in nodes):
         used["node"].add("name")
     for kind, elements in (("node", nodes), ("edge", edges)):

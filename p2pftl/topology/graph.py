@@ -16,6 +16,7 @@ import networkx as nx
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, TopologyError
 from p2pftl.core.plugins.requirements import Component
+from p2pftl.topology.edge_weights import BY_DIRECTION, get_weight, read_weights
 from p2pftl.topology.links import LinkOverride
 
 type Graph = nx.Graph[str]
@@ -37,13 +38,27 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 @dataclass(frozen=True)
-class StaticGraph:
-    """A graph that is the same in every round."""
+class GraphSequence:
+    """Graphs that take turns, one for each round."""
 
-    graph: Graph
+    graphs: tuple[Graph, ...]
 
     def __call__(self, round: int) -> Graph:
-        return self.graph
+        return self.graphs[round % len(self.graphs)]
+
+
+@dataclass(frozen=True)
+class ReducedGraph:
+    """A per-round weighted graph without one twin, whose weight stays with those that gave it."""
+
+    graph_of_round: Callable[[int], Graph]
+    removed: str
+
+    def __call__(self, round: int) -> Graph:
+        graph = self.graph_of_round(round)
+        reduced = graph.subgraph({*graph} - {self.removed}).copy()
+        reduced.graph[BY_DIRECTION] = read_weights(graph)
+        return _freeze_graph(reduced)
 
 
 @dataclass(frozen=True)
@@ -78,6 +93,8 @@ class Topology:
         groups: twin -> region, if there are regions
         columns: twins per row of a grid, else 0
         notes: warnings to show ("E206 ...")
+        weighted: whether the attribute `weight` of an edge a -> b is the weight that b gives to the
+            model of a, in place of the scenario's `mixing`
     """
 
     kind: str
@@ -90,6 +107,7 @@ class Topology:
     groups: Mapping[str, str] = field(default_factory=dict)
     columns: int = 0
     notes: tuple[str, ...] = ()
+    weighted: bool = False
     _graphs: OrderedDict[int, Graph] = field(
         default_factory=OrderedDict, init=False, repr=False, compare=False
     )
@@ -110,21 +128,29 @@ class Topology:
         key = round % self.period if self.period else round
         graph = self._graphs.get(key)
         if graph is None:
-            graph = self._graphs[key] = self.graph_of_round(key)
+            graph = self.graph_of_round(key)
+            if self.weighted:
+                read_weights(graph, "topology")
+            self._graphs[key] = graph
             while len(self._graphs) > CACHED_ROUNDS:
                 self._graphs.popitem(last=False)
         return graph
 
     def without(self, twin: str) -> Topology:
-        """Return the topology with `twin` removed and its neighbours linked to each other."""
+        """Return the topology without `twin`. Unless it is weighted, the neighbours are linked."""
+        remove = ReducedGraph if self.weighted else BridgedGraph
         return replace(
             self,
             names=tuple(name for name in self.names if name != twin),
-            graph_of_round=BridgedGraph(self.graph_of_round, twin),
+            graph_of_round=remove(self.graph_of_round, twin),
             order=tuple(name for name in self.order if name != twin),
             links={pair: link for pair, link in self.links.items() if twin not in pair},
             groups={name: group for name, group in self.groups.items() if name != twin},
         )
+
+    def get_weight(self, sender: str, receiver: str, round: int) -> float:
+        """Return the weight of an edge of a weighted topology, or 0 if the round lacks the edge."""
+        return float(get_weight(self.graph(round), sender, receiver) or 0.0)
 
     def neighbours(self, name: str, round: int = 0) -> tuple[str, ...]:
         """Return the twins that `name` can send to in `round`, sorted."""
@@ -350,7 +376,7 @@ def build_static_topology(
     return Topology(
         kind=kind,
         names=tuple(sorted(order)),
-        graph_of_round=StaticGraph(build_graph(order, edges)),
+        graph_of_round=GraphSequence((build_graph(order, edges),)),
         order=tuple(order),
         links=dict(links),
         groups=dict(groups),

@@ -18,7 +18,7 @@ MAX_FILE_BYTES = 10_000_000
 """Largest file that is read, bytes."""
 
 
-def read_graphml(path: str, *, disconnected: bool = False) -> Topology:
+def read_graphml(path: str, *, disconnected: bool = False, weighted: bool = False) -> Topology:
     """Return the topology in a GraphML file.
 
     Twins are named by the `id`s of the nodes, or by their `name` attributes if all have one. See
@@ -41,10 +41,19 @@ def read_graphml(path: str, *, disconnected: bool = False) -> Topology:
     graph: nx.Graph[str] = nx.DiGraph() if drawn.is_directed() else nx.Graph()
     graph.graph.update(drawn.graph)
     graph.add_nodes_from(drawn.nodes(data=True))
-    notes = add_edges(graph, (Edge(a, b, own, path) for a, b, own in drawn.edges(data=True)))
+    edges = (Edge(a, b, own, path) for a, b, own in drawn.edges(data=True))
+    notes = add_edges(graph, edges, weighted=weighted)
     names = read_labels(graph)
     check_names(names.values(), where=path)
-    return convert_graph("file", graph, names, disconnected=disconnected, where=path, notes=notes)
+    return convert_graph(
+        "file",
+        [graph],
+        names,
+        disconnected=disconnected,
+        weighted=weighted,
+        where=path,
+        notes=notes,
+    )
 
 
 def read_topology_file(path: str) -> bytes:

@@ -184,12 +184,25 @@ class ErdosRenyi(TopologyPolicy):
 
 @dataclass(frozen=True)
 class Exponential(_Sized):
-    """Static exponential graph: neighbours are 1, 2, 4, ... places apart in the sorted names."""
+    """Static exponential graph: neighbours are 1, 2, 4, ... places apart in the sorted names.
+
+    Attributes:
+        directed: with true, a twin sends only to those after it, which is the graph of Ying et al.
+            2021. With false, every edge carries models both ways, which is up to twice as many
+    """
+
+    directed: bool = False
 
     def build(self, seed: int) -> Topology:
         order = tuple(sorted(resolve_twin_names(self.twins, self.names)))
-        hops = [2**k for k in range(_ceil_log2(len(order)))]
-        return _build_alias("exponential", order, "circulant_graph", n=len(order), offsets=hops)
+        n = len(order)
+        hops = [2**k for k in range(_ceil_log2(n))]
+        if not self.directed:
+            return _build_alias("exponential", order, "circulant_graph", n=n, offsets=hops)
+        graph = build_graph(
+            order, ((i, (i + hop) % n) for i in range(n) for hop in hops), directed=True
+        )
+        return convert_graph("exponential", [graph], dict(zip(order, order, strict=True)))
 
 
 @dataclass(frozen=True)
@@ -290,7 +303,7 @@ class Generated(TopologyPolicy):
             notes.append(f"{codes.DUPLICATE_EDGE} self-loops and repeated edges dropped: {dropped}")
         names = name_twins(graph, self.names)
         return convert_graph(
-            self.generator, graph, names, disconnected=self.disconnected, notes=notes
+            self.generator, [graph], names, disconnected=self.disconnected, notes=notes
         )
 
 

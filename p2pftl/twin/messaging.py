@@ -219,6 +219,7 @@ def weight_updates(
     settings: ProtocolSettings,
     t: float,
     align: Callable[[ReceivedUpdate], Vector],
+    topology: Topology,
 ) -> tuple[list[WeightedUpdate], set[str]]:
     """Compute the weight of each received update.
 
@@ -258,9 +259,11 @@ def weight_updates(
             # In a time-varying topology, updates from former neighbours may be waiting too.
             own_degree = max(current.degree, len(updates))
             peer_degree = max(header.degree, 1)
-        weight = settings.mixing.weight(
-            EdgeEnd(own_degree, current.device_status), EdgeEnd(peer_degree, header.device_status)
-        )
+        if topology.weighted:
+            weight = topology.get_weight(header.sender, header.receiver, current.number)
+        else:
+            own_end = EdgeEnd(own_degree, current.device_status)
+            weight = settings.mixing.weight(own_end, EdgeEnd(peer_degree, header.device_status))
         if weight == 0.0 and not uses_all:
             unused.add(header.sender)
             continue

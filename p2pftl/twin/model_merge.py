@@ -78,7 +78,7 @@ class ModelMerge:
         self._weights: dict[str, float] = {}
         current = twin.get_round()
         self.updates, self._unused = weight_updates(
-            messages, current, twin.settings, now, self._align_update
+            messages, current, twin.settings, now, self._align_update, twin.topology
         )
         twin.outbox.record_merged(self.updates)
 

@@ -39,7 +39,7 @@ from p2pftl.simulation.interfaces import Executor, MessageDelivered
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant import SimulatedParticipant
 from p2pftl.simulation.scheduler import Scheduler
-from p2pftl.topology.graph import CLOUD, StaticGraph, Topology, build_graph, resolve_twin_names
+from p2pftl.topology.graph import CLOUD, GraphSequence, Topology, build_graph, resolve_twin_names
 from p2pftl.topology.incidents import Crash, Join, Leave, Outage, Partition, SlowLink, SlowScanner
 from p2pftl.topology.links import Link
 from p2pftl.topology.simulated_network import SimulatedNetwork
@@ -548,5 +548,5 @@ def list_aggregator_cases() -> list[Any]:
 def build_one_way_topology(twins: int, edges: Iterable[tuple[int, int]]) -> Topology:
     """Return a static topology in which an edge (a, b) means only that a sends to b."""
     names = resolve_twin_names(twins, ())
-    graph = StaticGraph(build_graph(names, edges, directed=True))
+    graph = GraphSequence((build_graph(names, edges, directed=True),))
     return Topology("edges", names, graph, names, directed=True)

@@ -11,7 +11,7 @@ from p2pftl.policies.aggregators import PushSum, WeightedMean
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import RandomNeighbours
-from p2pftl.topology.graph import StaticGraph, Topology, build_graph
+from p2pftl.topology.graph import GraphSequence, Topology, build_graph
 from p2pftl.topology.incidents import Leave, Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, Line, Ring, Star
@@ -59,7 +59,7 @@ def build_triangle_with_leaves() -> Topology:
     """Return a triangle in which ct-01 is also the only neighbour of ct-04 and ct-05."""
     names = tuple(f"ct-0{k}" for k in range(1, 6))
     graph = build_graph(names, [(0, 1), (1, 2), (2, 0), (0, 3), (0, 4)])
-    return Topology("edges", names, StaticGraph(graph), names)
+    return Topology("edges", names, GraphSequence((graph,)), names)
 
 
 @pytest.mark.slow

@@ -1,12 +1,16 @@
 """Turn the datasets that are passed to `run` and `compare` into the section `data`."""
 
+import inspect
 from collections.abc import Mapping
 from os import PathLike
+from pathlib import Path
 from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.plugins.policy_files import load_policy_class
 from p2pftl.experiments.api.images import ShapedArray
+from p2pftl.topology.graph import TopologyPolicy
 
 _KEYS = {
     "data": "build",
@@ -77,8 +81,12 @@ def describe_datasets(
     return section, twins
 
 
-def name_twins(twins: list[str], topology: Any) -> dict[str, Any]:
-    """Return the keys of `topology` that set its twin names, or {} if they already match."""
+def name_twins(twins: list[str], topology: Any, folder: Path) -> dict[str, Any]:
+    """Return the keys of `topology` that set its twin names, or {} if they already match.
+
+    Args:
+        folder: the scenario's folder, in which a topology's file is looked for
+    """
     keys = topology if isinstance(topology, Mapping) else {"use": topology}
     if keys.get("use") == "file":
         problem = (
@@ -86,6 +94,13 @@ def name_twins(twins: list[str], topology: Any) -> dict[str, Any]:
             "the datasets"
         )
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="choose another topology")
-    if set(keys.get("names") or ()) == set(twins):
+    # A class of the user's names its twins itself, unless it takes names as ours do.
+    if set(keys.get("names") or ()) == set(twins) or not _takes_names(keys.get("use"), folder):
         return {}
     return {"names": twins} | ({"use": "complete"} if topology is None else {})
+
+
+def _takes_names(use: object, folder: Path) -> bool:
+    if not (isinstance(use, str) and ":" in use):
+        return True
+    return "names" in inspect.signature(load_policy_class(use, folder, TopologyPolicy)).parameters

@@ -19,17 +19,19 @@ from p2pftl.core.utils.logs import notices
 from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, MAX_VALUES
 from p2pftl.scenario.serialize import dump_yaml
 from p2pftl.topology.conversion import note_unused_attributes
-from p2pftl.topology.edge_list import describe_graph
+from p2pftl.topology.edge_list import convert_matrix, describe_graphs
 from p2pftl.topology.incidents import Incident
 
 _NETWORK_KEY = re.compile(r"((variants|twins|tune)\..*\.)?model(\.use|\.backbone)?(\.\d+)?")
+_TOPOLOGY_KEY = re.compile(r"(variants\..*\.)?topology")
 
 
 def convert_objects(value: Any, objects: list[GivenObject], key: str = "") -> Any:
     """Replace the Python objects in nested settings by what a scenario file would contain.
 
-    A policy becomes its name and keys, a policy class the policy with its defaults, and a networkx
-    graph its edge list. A network, a function or a user's policy class becomes a reference.
+    A policy becomes its name and keys, a policy class the policy with its defaults, and networkx
+    graphs or mixing matrices their edge lists. A network, a function or a user's policy class
+    becomes a reference.
 
     Args:
         objects: the objects that references stand for; new ones are appended
@@ -40,6 +42,8 @@ def convert_objects(value: Any, objects: list[GivenObject], key: str = "") -> An
     """
     if callable(value) and key.endswith("model") and _NETWORK_KEY.fullmatch(key):
         value = {"use": value}  # a resumed run then keeps the section's other keys
+    if _TOPOLOGY_KEY.fullmatch(key) and (section := _convert_graphs(value)):
+        return section
     if isinstance(value, Mapping):
         prefix = f"{key}." if key else ""
         section = {k: convert_objects(part, objects, f"{prefix}{k}") for k, part in value.items()}
@@ -52,7 +56,7 @@ def convert_objects(value: Any, objects: list[GivenObject], key: str = "") -> An
     if not _is_policy(value):
         return _refer_to_object(value, objects, key) if callable(value) else value
     if isinstance(value, nx.Graph):
-        return _convert_graph(value)
+        return _convert_graphs(value)
     if isinstance(value, type):
         return _name_policy(value, objects, key)
     if not is_dataclass(value):  # loading the scenario explains the mistake
@@ -95,18 +99,31 @@ def _get_name(value: object) -> str:
     return re.sub(r"^\d+", "", re.sub(r"\W", "", named.__name__, flags=re.ASCII)) or "unnamed"
 
 
-def _convert_graph(graph: nx.Graph[Any]) -> dict[str, Any]:
-    """Return the `topology` section for a graph, or raise E209 if a run could not be reloaded."""
-    section = describe_graph(graph)
+def _convert_graphs(value: Any) -> dict[str, Any]:
+    """Return the `topology` section for graphs or mixing matrices, or {} for any other value.
+
+    Raises:
+        TopologyError: E209 if a run could not be reloaded, or E2xx for an unusable graph
+    """
+    keys = dict(value) if isinstance(value, Mapping) else {"use": value}
+    given = keys.pop("use", None)
+    is_list = type(given) in (list, tuple) or getattr(given, "ndim", 0) == 3
+    parts = [*given] if is_list else [given]
+    if not (parts and all(isinstance(one, nx.Graph) or hasattr(one, "ndim") for one in parts)):
+        return {}
+    graphs = [one if isinstance(one, nx.Graph) else convert_matrix(one) for one in parts]
+    weighted = bool(keys.get("weighted")) or not all(isinstance(one, nx.Graph) for one in parts)
+    section = describe_graphs(graphs, weighted=weighted)
+    edges = [edge for own in section.get("graphs") or [section["edges"]] for edge in own]
     # An edge has up to four values besides its attributes. A tenth is left for the other keys.
-    values = 2 * len(graph) + sum(4 + sum(map(len, edge[2:])) for edge in section["edges"])
+    values = 2 * len(section["nodes"]) + sum(4 + sum(map(len, edge[2:])) for edge in edges)
     if values > 0.9 * MAX_VALUES or len(dump_yaml({"topology": section})) > 0.9 * MAX_BYTES:
-        problem = f"the graph's {graph.number_of_edges():,} edges do not fit into a scenario file"
+        problem = f"the graph's {len(edges):,} edges do not fit into a scenario file"
         fix = 'save it by networkx.write_edgelist, and pass {"use": "file", "path": "g.edgelist"}'
         raise TopologyError(codes.GRAPH_TOO_LARGE, problem, where="topology", fix=fix)
-    for note in note_unused_attributes(graph):
+    for note in note_unused_attributes(graphs, weighted):
         notices.warning("note %s", note)
-    return section
+    return section | keys
 
 
 def _may_hold_object(value: Any) -> bool:

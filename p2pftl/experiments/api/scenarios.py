@@ -91,9 +91,9 @@ def resolve_scenario_arguments(
         elif section is not None:
             overrides += _list_keyword_settings({key: section})
     overrides += _list_keyword_settings(settings)
-    if twins:
-        overrides += _list_twin_names(twins, apply_overrides(document, overrides))
     with use_in_memory_document(path, document), provide_objects(objects):
+        if twins:
+            overrides += _list_twin_names(twins, apply_overrides(document, overrides), path.parent)
         yield path, overrides
 
 
@@ -133,7 +133,7 @@ def _list_keyword_settings(keywords: Mapping[str, object]) -> Iterator[Setting]:
         yield from list_settings(_make_document(value, KEYWORD_PLACE), tuple(key.split(".")))
 
 
-def _list_twin_names(twins: list[str], document: Document) -> Iterator[Setting]:
+def _list_twin_names(twins: list[str], document: Document, folder: Path) -> Iterator[Setting]:
     """Yield the settings that name the twins after the datasets, also in a variant's own graph."""
     topologies: dict[KeyPath, object] = {("topology",): document.value.get("topology")}
     for name, variant in split_variants(document).items():
@@ -141,7 +141,7 @@ def _list_twin_names(twins: list[str], document: Document) -> Iterator[Setting]:
         if isinstance(own, str) or (isinstance(own, dict) and "use" in own):
             topologies["variants", name, "topology"] = own
     for path, topology in topologies.items():
-        if keys := name_twins(twins, topology):
+        if keys := name_twins(twins, topology, folder):
             yield from list_settings(_make_document(keys, KEYWORD_PLACE), path)
 
 
