@@ -106,10 +106,11 @@ class Columns:
                 continue
             key = "model.covariates" if name in self.covariates else "evaluate.subgroups"
             problem = f"the table has no column {name}, which {key} requires"
+            fix = "`p2pftl import` copies it from your own table (at a site, with --columns)"
             if name in self.covariates:
-                fix = "add the column, and leave a cell empty where the value is unknown"
-                raise DataError(codes.INVALID_MANIFEST, problem, where=f"{table.name}:1", fix=fix)
-            yield DataWarning(codes.INVALID_MANIFEST, problem)
+                fix += "; or add it, and leave a cell empty where the value is unknown"
+                raise DataError(codes.INVALID_MANIFEST, problem, where=table.header_place, fix=fix)
+            yield DataWarning(codes.INVALID_MANIFEST, f"{problem}; {fix}")
         for name, covariate in self.covariates.items():
             cells = [read_cell(table, line, name) for _, line in table.lines]
             low, high = covariate.range or (-math.inf, math.inf)
@@ -138,10 +139,8 @@ NO_COLUMNS = Columns()
 
 
 def read_cell(table: Table, line: Mapping[str, str], name: str) -> str:
-    """Return a cell's text with any decimal comma converted, or "" for a missing column."""
-    cell = line.get(name.lower(), "")
-    dotted = cell.replace(",", ".")
-    return dotted if table.has_decimal_comma and parse_numbers([dotted]) else cell
+    """Return the cell of a table's line in a column of any letter case, or "" without one."""
+    return line.get(name.lower(), "") if name.lower() in table.columns else ""
 
 
 def name_subgroups(

@@ -21,7 +21,7 @@ LFS_POINTER = "the file is a Git LFS pointer, whose content was not downloaded"
 POINTER_CAP = 1024  # bytes, by the specification of Git LFS
 _STRAY_NAME = re.compile(r"(?i)thumbs\.db|desktop\.ini|.*\.(z?raw|raw\.gz)")
 _TEXT_NAME = re.compile(
-    r"(?i).*\.(csv|tsv|txt|md|xml|json|ya?ml|format-\d+)|license|readme|\w+sums"
+    r"(?i).*\.(csv|tsv|xls[xm]?|ods|txt|md|xml|json|ya?ml|format-\d+)|license|readme|\w+sums"
 )
 
 

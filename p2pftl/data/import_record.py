@@ -89,7 +89,12 @@ class _TableFile:
     def read_rows(self) -> Sequence[Mapping[str, str]]:
         with suppress(DataError, AttributeError, KeyError, TypeError):
             if self.path.suffix != ".json":
-                return [cells for _, cells in read_table(str(self.path), allow_ragged=True).lines]
+                return [
+                    cells
+                    for _, cells in read_table(
+                        str(self.path), allow_ragged=True, checks_numbers=False
+                    ).lines
+                ]
             images = read_json(self.path, str(self.path), codes.INVALID_LABEL)["images"]
             return [
                 {"file": image["file_name"]} | {k: str(v) for k, v in image.items() if v}

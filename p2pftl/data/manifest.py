@@ -132,7 +132,7 @@ def read_manifest(
             E334 for any other fault in it
     """
     return parse_manifest(
-        read_table(manifest, allow_ragged=True),
+        read_table(manifest, allow_ragged=True, checks_numbers=False),
         root,
         targets,
         allow_ids=allow_ids,
@@ -180,6 +180,7 @@ def parse_manifest(
     # Parse each line, and leave out the faulty ones.
     collector = notes or WarningCollector("refuse")
     table.record_line_count_and_errors(collector)
+    table.check_numbers([*columns, *further.covariates, *further.subgroups], collector)
     files = _find_files_of_ragged_lines(table, folder) if key == "file" else set()
     claims = []
     for number, cells in table.lines:
@@ -193,7 +194,6 @@ def parse_manifest(
             if is_excluded(cells.get("exclude", "")):
                 collector.reasons["lines"].append(EXCLUDED)
                 continue
-            cells = cells | {name: read_cell(table, cells, name) for name in columns}
             row = _parse_manifest_row(cells, where, file or folder, columns, key)
             if has_labels and not (row.label or targets):
                 problem = "the label is empty or NA in this line of the manifest"
@@ -437,5 +437,5 @@ def _parse_number(cell: str, where: str) -> float | None:
         codes.INVALID_LABEL,
         "the target value is not a number in this line of the manifest",
         where=where,
-        fix="write numbers without thousands separators, and leave unknown values empty",
+        fix="write numbers without units, and leave unknown values empty",
     )

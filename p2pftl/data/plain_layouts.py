@@ -26,11 +26,12 @@ _MASK_FOLDER = re.compile(r"(?i)(.*[ _-])?(masks|segmentations|ground[ _-]?truth
 
 
 def list_tables(files: Sequence[Path]) -> list[Path]:
-    """List the CSV and TSV files that could describe cases, the least deeply nested first.
+    """List the tables that could describe cases, the least deeply nested first.
 
     Predictions and the importer's own tables are left out.
     """
     tables = [file for file in files if file.suffix.lower() in TABLE_SUFFIXES]
+    tables = [one for one in tables if not one.name.startswith("~$")]  # Excel's lock files
     tables = [one for one in tables if not (_OUTPUT_NAME.search(one.stem) or is_imported(one))]
     return sorted(tables, key=lambda file: len(file.parts))[:MAX_TABLES]
 
@@ -92,7 +93,7 @@ def check_table_needs_no_guess(
 def _read_tables(files: Sequence[Path]) -> Iterator[Table]:
     for file in list_tables(files):
         with suppress(DataError):  # any other CSV file may lie in the folder
-            yield read_table(str(file), allow_ragged=True)
+            yield read_table(str(file), allow_ragged=True, checks_numbers=False)
 
 
 def _repeats_folders(table: Table) -> bool:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.cells import normalize_id, parse_numbers
+from p2pftl.data.cells import normalize_id
 from p2pftl.data.column_aliases import is_alias
 from p2pftl.data.grouping import group_by
 from p2pftl.data.tables import Table
@@ -62,15 +62,15 @@ def _find_key_column(
     found = {}
     for name in names:
         cells = [normalize_id(line[name]) for _, line in table.lines]
+        filled = {*cells} - {""}
         is_named = name in (key, *stated) or is_alias(name, standard) or is_alias(name, "file")
         if is_alias(name, "patient") and key != "patient" and name not in stated:
             is_named = False
-        is_text = len(parse_numbers(cells)) < len(cells)
-        if (is_named or is_text) and 2 * len(values.intersection(cells)) > len({*cells}):
+        if (is_named or not table.has_numbers(name)) and 2 * len(values & filled) > len(filled):
             found[name] = cells
     preferred = [name for name in found if name == key or is_alias(name, standard)] or [*found]
     if any(found[name] != found[preferred[0]] for name in preferred):
         problem = f"each of the columns {', '.join(preferred)} could be {{{key}}} of --files"
         fix = f"rename the right column to {key}, or remove the others"
-        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=f"{table.name}:1", fix=fix)
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=table.header_place, fix=fix)
     return next(iter(preferred), None)

@@ -1,16 +1,15 @@
-"""Read CSV tables as spreadsheets, R and pandas write them.
+"""Read tables as people, spreadsheets, R and pandas write them.
 
-Every table of a user is read by `read_table`. No cell changes how another cell is read. The rules
-for single values are in `cells`.
+Every table of a user is read by `read_table`, which returns its numbers and dates in one spelling.
+The rules for single values are in `cells`, and those for whole columns in `column_types`.
 """
 
 import csv
 import io
-import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import product
 from pathlib import Path
 
@@ -20,13 +19,15 @@ from p2pftl.core.utils.text_files import decode_text
 from p2pftl.data.archives import find_archive, open_file
 from p2pftl.data.cells import is_missing, strip_zero_decimals
 from p2pftl.data.column_aliases import SPLIT_NAMES, is_alias, simplify_column_name
+from p2pftl.data.column_types import ColumnType, decide_column_types
 from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import DataWarning, WarningCollector, make_import_error
+from p2pftl.data.table_frame import MAX_TITLE_LINES, count_total_rows, remove_titles
+from p2pftl.data.workbooks import WORKBOOK_SUFFIXES, convert_workbook, is_workbook
 
-TABLE_SUFFIXES = (".csv", ".tsv")
+TABLE_SUFFIXES = (".csv", ".tsv", *WORKBOOK_SUFFIXES)
 SIZE_CAP = 64 * 2**20  # bytes
-_DELIMITERS = ",;\t|"
 # pandas writes the whole numbers of a column with gaps as 1.0, 2.0, ...
 _CODE_COLUMNS = (
     "label",
@@ -48,19 +49,19 @@ class GuessedEncodingWarning(DataWarning):
 
 @dataclass(frozen=True)
 class Table:
-    """A parsed CSV table whose first line holds the column names.
+    """A parsed table.
 
     Attributes:
         columns: the column names in lower case. A column `image` is also called `file`, unless
             the table has both.
         lines: line number and cells (by column name) of every line after the header. A missing
-            value is "".
-        has_decimal_comma: whether 1,5 is read as a number, which is the case if the delimiter is
-            not a comma
+            value is "". Numbers are written as in Python, and dates as in ISO 8601.
+        has_decimal_comma: whether the file writes 1,5 for 1.5
         ragged_lines: the error and the cells (by column name) of each line with too few or too
             many cells. These are not in `lines`, see `read_table`.
         line_break: the error for a quoted cell that spans lines which could be rows of their own,
             or None. Differential privacy refuses this, because two stray quotes hide patients.
+        types: the type of each column
     """
 
     name: str
@@ -70,6 +71,32 @@ class Table:
     has_decimal_comma: bool
     ragged_lines: tuple[tuple[DataError, Mapping[str, str]], ...] = ()
     line_break: DataError | None = None
+    types: Mapping[str, ColumnType] = field(default_factory=dict)
+    header_line: int = 1
+
+    @property
+    def header_place(self) -> str:
+        """The file and the line of the header, for errors."""
+        return f"{self.name}:{self.header_line}"
+
+    def has_numbers(self, column: str) -> bool:
+        """Return whether most filled cells of a column are numbers."""
+        return column in self.types and self.types[column].is_number
+
+    def check_numbers(self, columns: Iterable[str], notes: WarningCollector | None = None) -> None:
+        """Check that each number in these columns has one value.
+
+        Args:
+            notes: gets an objection if that value depends on other lines
+
+        Raises:
+            DataError: E334 for a number such as 250.000, if the table does not show its format
+        """
+        for kind in filter(None, (self.types.get(column.lower()) for column in columns)):
+            if kind.doubt:
+                raise kind.doubt
+            if notes and kind.objection:
+                notes.objections.append(kind.objection)
 
     def has_values(self, column: str) -> bool:
         """Return whether the table has this column, with at least one filled cell."""
@@ -95,7 +122,10 @@ class Table:
             if column not in self.columns:
                 fix = f"first line: {first_line}"
                 problem = f"the table has no column {column}"
-                raise DataError(codes.INVALID_MANIFEST, problem, where=f"{self.name}:1", fix=fix)
+                cells = (cell for _, row in self.lines[:MAX_TITLE_LINES] for cell in row.values())
+                if column in map(str.lower, cells):
+                    fix = "delete the title rows above the header"
+                raise DataError(codes.INVALID_MANIFEST, problem, where=self.header_place, fix=fix)
 
     def refuse_synonyms(self, standards: Iterable[str]) -> None:
         """Check that no missing standard column is there under another name, such as `hospital`.
@@ -112,46 +142,68 @@ class Table:
             if values:
                 problem = f"the table has no column {standard}, but a column {column}"
                 other = f"rename the column to {standard}, or to another name if it is not that"
-                raise make_import_error(problem, f"{self.name}:1", other)
+                raise make_import_error(problem, self.header_place, other)
 
 
-def read_table(name: str, *, allow_ragged: bool = False, has_header: bool = True) -> Table:
-    """Read a table whose cells are separated by commas, semicolons, tabs or vertical bars.
+def read_table(
+    name: str, *, allow_ragged: bool = False, has_header: bool = True, checks_numbers: bool = True
+) -> Table:
+    """Read a workbook, or a text whose cells are separated by commas, semicolons, tabs or bars.
 
     The encoding can be UTF-8, or UTF-16 with a byte order mark. Otherwise Windows-1252 is assumed.
+    Titles above the header, and last rows of totals, are left out.
 
     Args:
         allow_ragged: whether a few lines with too few or too many cells are set aside instead of
             refused. Report them with `Table.record_line_count_and_errors`.
         has_header: whether the first line names the columns. Otherwise they are called 1, 2, ...
+        checks_numbers: whether an ambiguous number is refused in any column. Otherwise call
+            `Table.check_numbers` for the columns that are used.
 
     Raises:
         DataError: E301, E307, E308 or E334
     """
-    text, warnings = _read_text(name)
-    text, header, delimiter = _find_header(text)
+    raw = _read_bytes(name)
+    text, warnings = _decode(raw, name)
+    text, header, delimiter = remove_titles(text)
     lines, line_break = _split_cells(text, delimiter, name)
+    header_line = lines[0][0] if lines else 1
     if lines and not has_header:
         lines.insert(0, (0, [str(k + 1) for k in range(len(lines[0][1]))]))
     names = [cell.lower() for cell in lines.pop(0)[1]] if lines else []
+    del lines[len(lines) - count_total_rows([cells for _, cells in lines]) :]
     if _has_row_names(header, len(names), [cells for _, cells in lines]):
         names.insert(0, "")
-    _check_column_names(names, name)
+    _check_column_names(names, f"{name}:{header_line}")
     ragged = _find_ragged_lines(len(names), lines, name)
     lines = [(number, cells) for number, cells in lines if len(cells) == len(names)]
     # Skipping is no cure for a wrong header, or for an open quote that swallows further lines.
     has_open_quote = any(len(cell.splitlines()) > 1 for _, cells in ragged for cell in cells)
     if ragged and (not allow_ragged or len(ragged) >= len(lines) or has_open_quote):
         raise summarize_faults([Fault(error) for error, _ in ragged])
-    return Table(
+    columns = tuple(_name_cells(names, names))
+    named = tuple((number, _name_cells(names, cells)) for number, cells in lines)
+    types, marks = decide_column_types(
+        name, columns, named, delimiter, is_workbook=is_workbook(raw)
+    )
+    for column, kind in types.items():
+        if kind.spellings:
+            for _, row in named:
+                row[column] = kind.spellings.get(row[column], row[column])
+    table = Table(
         name,
-        tuple(_name_cells(names, names)),
-        tuple((number, _name_cells(names, cells)) for number, cells in lines),
+        columns,
+        named,
         warnings,
-        has_decimal_comma=delimiter != ",",
+        has_decimal_comma=marks == {","},
         ragged_lines=tuple((error, _name_cells(names, cells)) for error, cells in ragged),
         line_break=line_break,
+        types=types,
+        header_line=header_line,
     )
+    if checks_numbers:
+        table.check_numbers(filter(table.has_numbers, columns))
+    return table
 
 
 def clean_cell(column: str, cell: str) -> str:
@@ -166,20 +218,15 @@ def clean_cell(column: str, cell: str) -> str:
 
 
 def read_table_text(name: str) -> tuple[str, str]:
-    """Return a table's text and its delimiter. A byte that cannot be decoded is replaced.
+    """Return a table's text without titles, and its delimiter. An undecodable byte is replaced.
 
     Raises:
         DataError: E301, E307, E308 or E334
     """
-    text, _, delimiter = _find_header(decode_text(_read_bytes(name)).text)
+    raw = _read_bytes(name)
+    text = convert_workbook(raw, name) if is_workbook(raw) else decode_text(raw).text
+    text, _, delimiter = remove_titles(text)
     return text, delimiter
-
-
-def _find_header(text: str) -> tuple[str, str, str]:
-    """Return a table's text without Excel's hint, its first line and its delimiter."""
-    text = re.sub(r'\A"?sep=."?[,;\t]*(?=[\r\n])', "", text)
-    header = re.split(r"[\r\n]", text.lstrip(), maxsplit=1)[0]
-    return text, header, _find_delimiter(header)
 
 
 def _name_cells(names: Sequence[str], cells: Sequence[str]) -> dict[str, str]:
@@ -188,13 +235,6 @@ def _name_cells(names: Sequence[str], cells: Sequence[str]) -> dict[str, str]:
     if "image" in named:
         named.setdefault("file", named["image"])
     return named
-
-
-def _find_delimiter(header: str) -> str:
-    """Return the most frequent delimiter in the header line, outside quotes."""
-    if re.fullmatch(r'"[^"]*"( "[^"]*")+\s*', header):  # the default of R's write.table
-        return " "
-    return max(_DELIMITERS, key=re.sub(r'"[^"]*"', "", header).count)
 
 
 def _has_row_names(header: str, width: int, rows: Sequence[Sequence[str]]) -> bool:
@@ -207,11 +247,11 @@ def _has_row_names(header: str, width: int, rows: Sequence[Sequence[str]]) -> bo
     return len(names) == len(rows) and (header.startswith('"') or all(map(str.isdecimal, names)))
 
 
-def _check_column_names(columns: Sequence[str], name: str) -> None:
+def _check_column_names(columns: Sequence[str], where: str) -> None:
     """Raise E334 for a repeated column name."""
     if any(n > 1 and column for column, n in Counter(columns).items()):
         problem = "the table has two columns of the same name"
-        raise DataError(codes.INVALID_MANIFEST, problem, where=f"{name}:1", fix="keep one")
+        raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix="keep one")
 
 
 def _find_ragged_lines(
@@ -243,11 +283,9 @@ def _read_bytes(name: str) -> bytes:
     raise problem
 
 
-def _read_text(name: str) -> tuple[str, tuple[DataWarning, ...]]:
-    raw = _read_bytes(name)
-    if raw.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):  # signatures of .xlsx and .xls
-        problem = "the table is a spreadsheet, not CSV"
-        raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=_SAVE_AGAIN)
+def _decode(raw: bytes, name: str) -> tuple[str, tuple[DataWarning, ...]]:
+    if is_workbook(raw):
+        return convert_workbook(raw, name), ()
     text, guessed_line = decode_text(raw)
     if not guessed_line:
         return text, ()
@@ -312,4 +350,6 @@ def copy_columns(table: Table, sources: Mapping[str, str]) -> Table:
         (number, cells | {new: clean_cell(new, cells[old]) for new, old in sources.items()})
         for number, cells in table.lines
     )
-    return replace(table, columns=tuple(dict.fromkeys([*table.columns, *sources])), lines=lines)
+    columns = tuple(dict.fromkeys([*table.columns, *sources]))
+    types = {new: table.types.get(old, ColumnType()) for new, old in sources.items()}
+    return replace(table, columns=columns, lines=lines, types={**table.types, **types})

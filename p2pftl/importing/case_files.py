@@ -30,7 +30,6 @@ from p2pftl.core.utils.originals import keep_original
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.annotations import AnnotatedImage
 from p2pftl.data.coco_file import read_coco_file
-from p2pftl.data.columns import read_cell
 from p2pftl.data.grouping import group_by
 from p2pftl.data.import_record import (
     ImportRecord,
@@ -270,12 +269,9 @@ def _read_cases(data: ImportedData, path: Path) -> tuple[_Document, dict[int, Ro
         read_coco_file(path, str(path), lambda image: image)  # raises if it is damaged
         document = read_json(path, str(path), codes.INVALID_LABEL)
         return document, dict(enumerate(_list_coco_rows(document), 1))
-    table = read_table(str(path))
+    table = read_table(str(path), checks_numbers=False)
     table.require_columns([data.id_column], data.id_column)
-    return {}, {
-        number: {column: read_cell(table, cells, column) for column in table.columns}
-        for number, cells in table.lines
-    }
+    return {}, dict(table.lines)
 
 
 def _list_coco_rows(document: _Document) -> Iterator[Row]:

@@ -66,7 +66,7 @@ def make_column_question(table: Table, standard: str, names: Iterable[str]) -> D
     fix = f"rename the right column to {standard}"
     if standard in ("file", "label", "patient", "site"):
         fix += f", or name it by `p2pftl new --{standard}-column NAME`"
-    return DataError(codes.AMBIGUOUS_LAYOUT, problem, where=f"{table.name}:1", fix=fix)
+    return DataError(codes.AMBIGUOUS_LAYOUT, problem, where=table.header_place, fix=fix)
 
 
 def drop_unusable_columns(data: ImportedData, wanted: Collection[str] = ()) -> ImportedData:

@@ -9,10 +9,9 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.annotations import AnnotatedImage, Box
 from p2pftl.data.cells import parse_numbers, parse_value, strip_zero_decimals
-from p2pftl.data.columns import read_cell
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.manifest import find_id_column, resolve_cell_path
-from p2pftl.data.tables import Table, read_table
+from p2pftl.data.tables import read_table
 
 BoxKey = tuple[str, int | None]
 """The SOPInstanceUID or the real path of a file, and the frame number (from 1) if one is given."""
@@ -45,7 +44,8 @@ def read_box_table(
     Raises:
         DataError: E334 if a column is missing or a line names no slice; the errors of `read_table`
     """
-    table = read_table(name)
+    table = read_table(name, checks_numbers=False)
+    table.check_numbers(EDGES, notes)
     if notes and table.line_break:
         notes.objections.append(table.line_break)
     column, id_field = find_id_column(table)
@@ -64,7 +64,7 @@ def read_box_table(
         key = (image, _parse_frame(cells.get("frame", ""), where))
         known = slices.get(key, AnnotatedImage(Path(name), where))
         try:
-            box = _parse_box(table, cells, where)
+            box = _parse_box(cells, where)
         except DataError as error:
             slices[key] = replace(known, error=error)
             continue
@@ -88,13 +88,13 @@ def _parse_frame(cell: str, where: str) -> int | None:
     return frame
 
 
-def _parse_box(table: Table, cells: Mapping[str, str], where: str) -> Box:
-    edges = parse_numbers(read_cell(table, cells, edge) for edge in EDGES)
+def _parse_box(cells: Mapping[str, str], where: str) -> Box:
+    edges = parse_numbers(cells[edge] for edge in EDGES)
     if len(edges) < len(EDGES) or edges[0] >= edges[2] or edges[1] >= edges[3]:
         problem = "the box does not have four numbers with left < right and top < bottom"
         fix = "give the edges in pixels from the top left corner of the slice"
         raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
-    ignore = parse_value(read_cell(table, cells, "ignore") or "0")
+    ignore = parse_value(cells.get("ignore") or "0")
     if ignore not in (0, 1):
         problem = "the column ignore is neither 0 nor 1"
         fix = "write 1 for a box that counts neither as a lesion nor as background"

@@ -269,7 +269,7 @@ class Images(FileSource):
             classes = self.get_declared_classes()
             manifest = read_class_folders(self._root, files, classes, notes)
             return {row: row for row in manifest.rows}, manifest
-        table = read_table(self.manifest, allow_ragged=True)
+        table = read_table(self.manifest, allow_ragged=True, checks_numbers=False)
         manifest = parse_manifest(
             table,
             str(self._root),

@@ -176,7 +176,7 @@ def list_cases(path: str, table: str | None, notes: WarningCollector) -> CaseLis
     table = table or path
     cases = []
     images: dict[Path, int] = {}
-    content = read_table(table, allow_ragged=True)
+    content = read_table(table, allow_ragged=True, checks_numbers=False)
     content.refuse_synonyms(("file", "patient", "site", "split"))
     content.require_columns(("file", "mask"), TABLE_COLUMNS)
     content.record_line_count_and_errors(notes)

@@ -66,7 +66,7 @@ def read_covariates(model: TrainedModel, table: Path | None) -> CovariateTable |
         fix = "leave out --table"
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)
     manifest = parse_manifest(
-        ignore_origins(accept_file_synonym(read_table(str(table)))),
+        ignore_origins(accept_file_synonym(read_table(str(table), checks_numbers=False))),
         os.path.abspath(table.expanduser().parent),
         (),
         allow_ids=True,

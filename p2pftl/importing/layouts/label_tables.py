@@ -13,9 +13,8 @@ from pathlib import Path, PureWindowsPath
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.cells import normalize_id, parse_numbers
+from p2pftl.data.cells import normalize_id
 from p2pftl.data.column_aliases import SPLIT_NAMES, is_alias
-from p2pftl.data.columns import read_cell
 from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import WarningCollector, summarize_skip_reasons
 from p2pftl.data.grouping import group_by, sample_evenly
@@ -78,9 +77,11 @@ def read_tables(files: Sequence[Path], given: Path | None) -> list[Table]:
     tables = []
     for path in filter(None, (given, *paths)):
         try:
-            table = read_table(str(path), allow_ragged=True)
+            table = read_table(str(path), allow_ragged=True, checks_numbers=False)
             if _lacks_header(table, names):
-                table = read_table(str(path), allow_ragged=True, has_header=False)
+                table = read_table(
+                    str(path), allow_ragged=True, has_header=False, checks_numbers=False
+                )
             tables.append(table)
         except DataError:  # any other CSV file may lie in the folder
             if path == given or (not given and path.stem.lower() in STANDARD_NAMES):
@@ -173,7 +174,7 @@ class TableReader:
         renamed.add("image")  # `read_table` has copied it to `file`
         columns = [name for name in table.columns if name in matched.sources or name not in renamed]
         for number, cells in table.lines:
-            row = {name: read_cell(table, cells, name) for name in columns if name}
+            row = {name: cells[name] for name in columns if name}
             if own_split := row.get("split", split):
                 row["split"] = SPLIT_NAMES.get(own_split.lower(), own_split)
             for column, find in (("file", self._find_files), ("mask", self._find_masks)):
@@ -255,8 +256,7 @@ class TableReader:
         images = {}
         ranks = {}
         for name in table.columns:
-            cells = [line[name] for line in lines]
-            is_numeric = len(parse_numbers(cells)) == len(cells)
+            is_numeric = table.has_numbers(name)
             # A row number, or an age beside a DICOM id, can match a file name by chance.
             if name == id_column or (is_numeric and name != "file" and (id_column or not name)):
                 continue
@@ -264,7 +264,7 @@ class TableReader:
             found = [
                 file for own, line in matches for file in self._select_by_folders(own, line)[:1]
             ]
-            if found and (is_alias(name, "file") or _are_mostly_distinct(found, len(cells))):
+            if found and (is_alias(name, "file") or _are_mostly_distinct(found, len(lines))):
                 are_masks = _names_masks(name) or {*found} <= self.folder.left_out.keys()
                 ranks[name] = name == "file", not are_masks, not is_numeric, is_alias(name, "file")
                 images[name] = found
@@ -292,9 +292,8 @@ class TableReader:
                 continue
             cells = [line[name] for line in lines if line[name]]
             masks = [mask for cell in cells for mask in self._find_masks(cell, near)[:1]]
-            has_names = len(parse_numbers(cells)) < len(cells)
             masks = [mask for mask in masks if not is_text_file(mask)]
-            if has_names and _are_mostly_distinct(masks, len(cells)):
+            if not table.has_numbers(name) and _are_mostly_distinct(masks, len(cells)):
                 return name
         return "mask" if "mask" in table.columns else None
 

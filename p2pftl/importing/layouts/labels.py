@@ -246,4 +246,4 @@ def _make_regression_question(matched: MatchedTable, values: int) -> DataError:
     column = matched.sources["label"]
     problem = f"the column {column} has {values:,} different values: are these classes?"
     fix = f"answer by `p2pftl new --label-column {column}` with --task classification or regression"
-    return DataError(codes.AMBIGUOUS_LAYOUT, problem, where=f"{matched.table.name}:1", fix=fix)
+    return DataError(codes.AMBIGUOUS_LAYOUT, problem, where=matched.table.header_place, fix=fix)
