@@ -107,8 +107,8 @@ def _choose_cases(source: DataSource, catalogue: Catalogue) -> list[Sample]:
 def _draw_case(cohort: Cohort | VolumeCohort, row: int, classes: Sequence[str]) -> Pixels:
     """Draw one case of the contact sheet above its caption, as RGB [H, at most TILE_SIDE, 3]."""
     if isinstance(cohort, VolumeCohort):
-        level = find_fullest_slice(cohort.masks[row])
-        image = draw_contours(cohort, row, level, cohort.masks[row], TILE_SIDE)
+        mask = cohort.get_drawn_labels(row)
+        image = draw_contours(cohort, row, find_fullest_slice(mask), mask, TILE_SIDE)
         present = np.flatnonzero(cohort.count_voxels_by_slice(row)[1:].any(1)).tolist()
         caption = [(classes[k], _get_colour(k)) for k in present] or [("no structure", WHITE)]
         return join_images([image, draw_text(caption, TILE_SIDE)], axis=0)

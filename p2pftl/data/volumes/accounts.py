@@ -47,6 +47,9 @@ class VoxelOutcome(StrEnum):
     NO_AREA = "have contours that are left out: points, open lines, or not parallel to the slices"
     BETWEEN = "have contours between slices, which are moved to the nearest slice"
     SPARSE = "have contours that skip slices, where the structure counts as absent"
+    FEW_SLICES = "have masks on only some slices; the others count as background"
+    FILLED = "have whole slices filled with one value, which counts as drawn"
+    UNDRAWN = "have voxels that nobody has drawn, which count neither in training nor in a score"
     CROSSING = "have contours that cross in one slice, which are joined"
     TINY = "have contours that enclose no voxel centre, which get the nearest voxel"
 

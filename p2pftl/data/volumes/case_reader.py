@@ -13,6 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import DecodeCache, DecodedItem
 from p2pftl.data.cohort import Window
+from p2pftl.data.findings import SkipReason
 from p2pftl.data.stored_scan import Rescanner
 from p2pftl.data.volumes.accounts import Account, VoxelOutcome
 from p2pftl.data.volumes.cases import Case, make_missing_mask_error
@@ -22,6 +23,7 @@ from p2pftl.data.volumes.dicom_masks import (
     read_contours,
     read_segments,
 )
+from p2pftl.data.volumes.dicom_series import FileKind
 from p2pftl.data.volumes.formats import (
     LabelMap,
     get_stem,
@@ -56,6 +58,7 @@ from p2pftl.data.volumes.regions import (
     split_label_map,
 )
 from p2pftl.data.volumes.structures import FoundStructures
+from p2pftl.data.volumes.undrawn import (SKIPPED, UNDRAWN, fills_slices, find_skipped_slices, find_skipping_axis)
 from p2pftl.data.volumes.volume_finder import MASK_KINDS, VOLUME_FILE, VolumeFinder
 from p2pftl.data.volumes.volume_reader import (
     VolumeDecoder,
@@ -67,6 +70,7 @@ from p2pftl.data.volumes.volume_reader import (
 )
 
 HIDDEN_SHARE = 0.5  # of the voxels of a structure
+_OTHER_SERIES = SkipReason(codes.SERIES_SELECTION, "left out: masks of a series that is not used")
 
 
 def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
@@ -95,11 +99,10 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
             fix="provide one DICOM series (data.series chooses among several), or a file"
             " ct.nii.gz or image.nii.gz",
         )
-    mask_files = {
-        path: kind.name
-        for path, kind in masks.items()
-        if kind.name in MASK_KINDS and path != volumes[0].file
-    }
+    masks = {p: kind for p, kind in masks.items() if kind.name in MASK_KINDS and p != volumes[0].file}
+    own = select_masks_of_series(masks, {images[path].series for path in volumes[0].paths})
+    finder.notes.reasons["files"] += [_OTHER_SERIES] * (len(masks) - len(own))
+    mask_files = {path: kind.name for path, kind in own.items()}
     if not mask_files:
         raise make_missing_mask_error(case.where)
     return replace(
@@ -109,7 +112,20 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
         structures=case.structures,
         mask_values=case.mask_values,
         mask_places=tuple(places[path] for path in mask_files),
+        undrawn=case.undrawn,
     )
+
+
+def select_masks_of_series(
+    masks: Mapping[Path, FileKind], series: Collection[str]
+) -> Mapping[Path, FileKind]:
+    """Leave out the masks that refer only to other series, such as a PET, unless all do."""
+    own = {
+        path: kind
+        for path, kind in masks.items()
+        if not kind.references or not kind.references.isdisjoint(series)
+    }
+    return own or masks
 
 
 def find_picture_files(case: Case, finder: VolumeFinder) -> VolumeFiles:
@@ -128,6 +144,7 @@ def find_picture_files(case: Case, finder: VolumeFinder) -> VolumeFiles:
         mask_places=tuple(range(len(names))),
         mask_names=tuple(names.values()),
         row=case.row,
+        undrawn=case.undrawn,
     )
 
 
@@ -143,6 +160,7 @@ class CaseMetadata:
         overlaps: two structure numbers (from 1) and their shared voxels, see `count_overlaps`
         checksum: hash of the voxels and positions of the volume and the masks
         values, palette, has_colours, has_separate_files: see `FoundStructures`
+        undrawn_box: bounding box of the voxels that nobody has drawn, or () without any
     """
 
     volume: VolumeMetadata
@@ -156,13 +174,15 @@ class CaseMetadata:
     palette: tuple[tuple[int, int], ...]
     has_colours: bool
     has_separate_files: bool
+    undrawn_box: tuple[tuple[int, int], ...] = ()
 
 
 @dataclass(frozen=True)
 class CaseReader(VolumeDecoder[CaseMetadata]):
     """Read a volume and its masks on their original voxels, which needs no spacing and no window.
 
-    The arrays are "image" (int16 HU) and "region NAME", the `Region.bits` of each structure.
+    The arrays are "image" (int16 HU), and the `Region.bits` of each structure, "region NAME", and
+    of any voxels that nobody has drawn, "undrawn".
 
     Attributes:
         patterns: regular expression for the mask names of each structure, in label order
@@ -190,6 +210,11 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
         checksum = hashlib.sha256(volume.checksum)
         for name in sorted(boxes):
             checksum.update(repr((name, boxes[name])).encode() + found.regions[name].bits.tobytes())
+        undrawn_box: tuple[tuple[int, int], ...] = ()
+        if found.undrawn.size:
+            undrawn_box = tuple((side.start, side.stop) for side in found.undrawn.box)
+            arrays["undrawn"] = found.undrawn.bits
+            checksum.update(repr(undrawn_box).encode() + found.undrawn.bits.tobytes())
         facts = CaseMetadata(
             volume,
             None,
@@ -202,6 +227,7 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
             tuple(found.palette.items()),
             found.has_colours,
             found.has_separate_files,
+            undrawn_box,
         )
         return DecodedItem(facts, {**arrays, "image": hu})
 
@@ -210,6 +236,8 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
         found = FoundStructures(
             self.patterns, geometry.shape, item.where, mask_values=item.mask_values
         )
+        if item.undrawn not in ("", SKIPPED):
+            found.undrawn_value = int(item.undrawn)
         has_numbers = len(item.masks) == 1 or bool(item.mask_values or _match_numbers(found))
         # Read label maps at once. DICOM masks are collected, then read in order of precedence.
         places = {}
@@ -232,6 +260,7 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
         for path in choice.order_masks_by_preference(places):
             read = read_segments if item.masks[path] == "SEG" else read_contours
             read(path, geometry, found, choice)
+        _settle_undrawn_voxels(found, geometry, has_skipped_slices=item.undrawn == SKIPPED)
         # Drop the structures that the table does not list for this case.
         for name in [own for own in found.regions if own not in (item.structures or self.patterns)]:
             found.count_outcome(VoxelOutcome.UNCHECKED, [name], found.regions.pop(name).size)
@@ -268,7 +297,10 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
         if not (by_file or numbered or found.mask_values):
             found.count_outcome(VoxelOutcome.UNMATCHED, [""])
             return
-        mask = read_picture_mask(path, item.row, item.where, () if by_file else declared)
+        known = [] if by_file else declared
+        if found.undrawn_value is not None:
+            known.append(str(found.undrawn_value))
+        mask = read_picture_mask(path, item.row, item.where, known)
         labels = fit_mask_to_picture(mask.labels, found.shape, item.where)
         found.count_outcome(VoxelOutcome.SMEARED, [""], mask.is_smeared)
         found.count_outcome(VoxelOutcome.SCALED, [""], labels.shape != mask.labels.shape)
@@ -295,6 +327,10 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
         """
         parts: dict[str, list[Region]] = {name: [] for name in by_file}
         for value, region in regions.items():
+            if value == found.undrawn_value:
+                found.undrawn = join_regions([found.undrawn, region])
+                continue
+            found.count_outcome(VoxelOutcome.FILLED, [str(value)], fills_slices(region, found.shape))
             if by_file:
                 structures = by_file if value > 0 else []
             elif value in names and not found.mask_values:
@@ -372,6 +408,7 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         found = FoundStructures(
             self.reader.patterns, geometry.shape, item.where, get_regions(original)
         )
+        found.undrawn = _get_undrawn_region(original) or found.undrawn
         # The crop must not depend on the masks, because `predict` has no masks.
         box = find_network_box(hu, item, self.window)
         grid = choose_grid(geometry, box, self.spacing)
@@ -400,7 +437,8 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         regions = {
             k: known[name] for k, name in enumerate(self.reader.patterns, 1) if name in known
         }
-        return OriginalMasks(regions, decoded.facts.volume.geometry, decoded.facts.grid)
+        facts = decoded.facts
+        return OriginalMasks(regions, facts.volume.geometry, facts.grid, _get_undrawn_region(decoded))
 
 
 def get_regions(decoded: DecodedItem[CaseMetadata]) -> dict[str, Region]:
@@ -411,6 +449,35 @@ def get_regions(decoded: DecodedItem[CaseMetadata]) -> dict[str, Region]:
     }
 
 
+def _get_undrawn_region(decoded: DecodedItem[CaseMetadata]) -> Region | None:
+    box = tuple(slice(*limits) for limits in decoded.facts.undrawn_box)
+    return Region(box, decoded.arrays["undrawn"]) if box else None
+
+
+def _settle_undrawn_voxels(
+    found: FoundStructures, geometry: Geometry, *, has_skipped_slices: bool
+) -> None:
+    """Complete `found.undrawn`, or note that a mask seems to skip slices.
+
+    Raises:
+        DataError: E333 if the structures leave no label for such voxels
+    """
+    regions = found.regions.values()
+    if has_skipped_slices:
+        found.undrawn = find_skipped_slices(regions, geometry)
+    elif found.undrawn.size:  # what another mask has drawn there is known
+        box = found.undrawn.box
+        mask = found.undrawn.to_mask() & ~join_regions([*regions]).to_mask(box)
+        found.undrawn = Region.from_mask(mask, [side.start for side in box])
+    else:
+        is_sparse = find_skipping_axis(regions, geometry) is not None
+        found.count_outcome(VoxelOutcome.FEW_SLICES, [""], is_sparse)
+    found.count_outcome(VoxelOutcome.UNDRAWN, [""], found.undrawn.size)
+    if found.undrawn.size and len(found.patterns) >= UNDRAWN:
+        problem = f"masks with undrawn voxels can have at most {UNDRAWN - 1} structures"
+        raise DataError(codes.INVALID_LABEL, problem, where=found.where, fix="leave one out")
+
+
 def _copy_account(found: FoundStructures) -> Account:
     return {outcome: dict(counts) for outcome, counts in found.account.items()}
 
@@ -419,7 +486,10 @@ def _place_labels(layer: LabelMap, geometry: Geometry, where: str) -> Array:
     """Return a label map on the voxels of its volume, or raise E342."""
     stored = layer.labels
     affine = layer.affine
-    if layer.names:  # 3D Slicer crops a segmentation to its segments
+    # A crop that starts at a corner of the volume may only have a copy of the volume's header.
+    first = np.linalg.solve(geometry.affine, affine[:, 3])[:3].round()
+    is_at_corner = ((first == 0) | (first + 1 == geometry.shape)).all()
+    if layer.names or (layer.is_placed and not is_at_corner):
         stored, affine = pad_to_grid(stored, affine, geometry.affine, geometry.shape)
     voxels = reorient(stored, affine, geometry.affine, geometry.shape)
     # Reorienting a mask by an unreliable header could mirror it.
@@ -466,6 +536,7 @@ def _resample_structures(found: FoundStructures, geometry: Geometry, grid: Grid)
     """
     numbers = {name: number for number, name in enumerate(found.patterns, 1)}
     labels = build_label_map(found.get_regions_by_structure_id(), geometry.shape)
+    labels[found.undrawn.box][found.undrawn.to_mask()] = UNDRAWN
     resampled = resample_labels(labels, geometry, grid)
     restored = restore_labels(resampled, grid, geometry)
     for name, region in found.regions.items():

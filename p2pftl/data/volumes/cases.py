@@ -21,6 +21,7 @@ from p2pftl.data.manifest import EXCLUDED, TEXT_CAP, parse_split, resolve_cell_p
 from p2pftl.data.path_names import normalise_path
 from p2pftl.data.tables import TABLE_SUFFIXES, read_table
 from p2pftl.data.volumes.pictures import ArrayRow
+from p2pftl.data.volumes.undrawn import parse_undrawn
 
 TABLE_COLUMNS = "file,mask[,patient][,site][,split][,structures]"
 _MASK_VALUE = re.compile(r"(-?\d{1,9}) *= *(.+)")
@@ -39,7 +40,7 @@ class Case:
         structures: names of the structures to use, or empty for all structures in the masks
         channel: index of the CT in a 4-D `image`, or None if the image has a single channel
         more_masks: additional mask files or folders, the oldest first
-        mask_names, row, mask_values: see `VolumeFiles`
+        mask_names, row, mask_values, undrawn: see `VolumeFiles`
         split_group: see `ManifestRow`
     """
 
@@ -56,6 +57,7 @@ class Case:
     row: ArrayRow | None = None
     mask_values: tuple[tuple[int, str], ...] = ()
     split_group: str = field(default="", repr=False)
+    undrawn: str = ""
 
     @property
     def masks(self) -> tuple[Path, ...]:
@@ -141,6 +143,7 @@ def parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) ->
         mask_names,
         mask_values=_parse_mask_values(cells.get("mask_values", ""), where),
         split_group=cells.get("split_group", ""),
+        undrawn=parse_undrawn(cells.get("undrawn", ""), where),
     )
 
 

@@ -31,19 +31,28 @@ class OriginalMasks:
     Attributes:
         regions: voxels of each contoured structure, by structure number from 1
         grid: the training grid, or None if it equals the original grid
+        undrawn: the voxels that nobody has drawn, or None
     """
 
     regions: Mapping[int, Region]
     geometry: Geometry
     grid: Grid | None = None
+    undrawn: Region | None = None
 
     def to_label_map(self) -> StructureMask:
         """Return the ground-truth label map, see `build_label_map`."""
         return build_label_map(self.regions, self.geometry.shape)
 
     def resample_to_original(self, prediction: StructureMask) -> StructureMask:
-        """Resample a predicted label map from the training grid to the original grid."""
-        return restore_labels(prediction, self.grid, self.geometry) if self.grid else prediction
+        """Resample a predicted label map from the training grid to the original grid.
+
+        Voxels that nobody has drawn are 0, as in `to_label_map`, so that they count in no score.
+        """
+        labels = restore_labels(prediction, self.grid, self.geometry) if self.grid else prediction
+        if self.undrawn:
+            labels = labels if self.grid else labels.copy()
+            labels[self.undrawn.box][self.undrawn.to_mask()] = 0
+        return labels
 
 
 @dataclass(frozen=True)
@@ -55,7 +64,8 @@ class VolumeCohort:
 
     Attributes:
         volumes: one array [D, H, W] per patient, int16 HU (maybe memory-mapped)
-        masks: one array [D, H, W] uint8 per patient: 0 background, k for structure k (1-based)
+        masks: one array [D, H, W] uint8 per patient: 0 background, k for structure k (1-based),
+            and `UNDRAWN` where nobody has drawn
         contoured: [N, structures] bool, whether each structure was contoured in each volume. A
             structure that was not contoured is unknown, not background.
         spacing_mm: (z, y, x), the same for all volumes
@@ -107,11 +117,15 @@ class VolumeCohort:
         geometry = Geometry.from_affine(np.diag([*self.spacing_mm, 1]), mask.shape)
         return OriginalMasks(split_label_map(mask, numbers.tolist()), geometry)
 
+    def get_drawn_labels(self, row: int) -> StructureMask:
+        """Return one mask with 0 in the place of `UNDRAWN`, as for a picture of its contours."""
+        return np.where(self.masks[row] > len(self.structures), 0, self.masks[row])
+
     def count_voxels_by_slice(self, row: int) -> npt.NDArray[np.int64]:
         """Return the number of voxels of each label in one mask, [1 + structures, D]."""
         if row not in self._voxel_counts:
             labels = len(self.structures) + 1
-            counts = [np.bincount(image.ravel(), minlength=labels) for image in self.masks[row]]
+            counts = [np.bincount(image.ravel(), minlength=labels)[:labels] for image in self.masks[row]]
             self._voxel_counts[row] = np.transpose(counts)
         return self._voxel_counts[row]
 

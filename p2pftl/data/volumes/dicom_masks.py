@@ -52,11 +52,13 @@ def list_structure_names(path: Path, where: str) -> list[str]:
     Raises:
         DataError: E3xx if the file is unreadable, E343 if it names no structure
     """
-    header = read_elements(path, where, *_NAME_TAGS)
+    header = read_elements(path, where, *_NAME_TAGS, "PixelPaddingValue")
+    background = header.unpack_binary("PixelPaddingValue", "H") or 0
     names = [
         own.get_text(name)
         for tag, name in _NAME_TAGS.items()
         for own in header.get_sequence_items(tag)
+        if own.unpack_binary("SegmentNumber", "H") != background  # only a LABELMAP has one
     ]
     if not names:
         problem = "the RTSTRUCT or SEG file names no structure, so it seems to be damaged"
@@ -113,6 +115,7 @@ def read_segments(
         drawings = {
             int(number): MaskAnnotation.from_item(dataset.get_segment_description(number))
             for number in dataset.segment_numbers
+            if number != (dataset.get("PixelPaddingValue") or 0)
         }
         # Map each segment that is used to the structures that it belongs to.
         wanted = {

@@ -77,7 +77,8 @@ def expand_archive(case: Case, is_named: bool, notes: WarningCollector) -> list[
         patient = case.patient if is_named else patient
         split = case.split or own.split
         group = case.split_group
-        cases.append(replace(own, patient=patient, site=case.site, split=split, split_group=group))
+        own = replace(own, site=case.site, undrawn=case.undrawn)
+        cases.append(replace(own, patient=patient, split=split, split_group=group))
     return cases
 
 

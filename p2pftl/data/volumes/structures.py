@@ -25,6 +25,8 @@ class FoundStructures:
         has_colours: whether the values are themselves colours
         has_separate_files: whether structures have mask files of their own
         mask_values: see `VolumeFiles`
+        undrawn_value: the value that marks the voxels that nobody has drawn, or None
+        undrawn: those voxels
     """
 
     patterns: Mapping[str, str]
@@ -37,6 +39,8 @@ class FoundStructures:
     has_colours: bool = False
     has_separate_files: bool = False
     mask_values: Sequence[tuple[int, str]] = ()
+    undrawn_value: int | None = None
+    undrawn: Region = field(default_factory=lambda: join_regions([]))
 
     def match_mask_name(self, name: str) -> list[str]:
         """Return the structures whose pattern matches a mask name."""

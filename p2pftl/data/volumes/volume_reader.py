@@ -63,6 +63,7 @@ class VolumeFiles:
         mask_names: for each mask of a picture, the structure that its path names, or ""
         row: the place of a picture in an .npz file
         mask_values: each value of the label maps with its names, if the table lists them
+        undrawn: the value of the voxels that nobody has drawn, "skipped" or ""; see `undrawn`
     """
 
     where: str
@@ -75,6 +76,7 @@ class VolumeFiles:
     mask_names: tuple[str, ...] = field(default=(), repr=False)
     row: ArrayRow | None = None
     mask_values: tuple[tuple[int, str], ...] = ()
+    undrawn: str = ""
 
     @property
     def is_picture(self) -> bool:
@@ -112,6 +114,7 @@ class VolumeDecoder[Facts](PixelDecoder[VolumeFiles, Facts]):
                 item.mask_names,
                 item.row,
                 item.mask_values,
+                item.undrawn,
             )
         )
 

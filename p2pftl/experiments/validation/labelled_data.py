@@ -25,6 +25,7 @@ from p2pftl.data.cohort import (
 from p2pftl.data.columns import Columns
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
+from p2pftl.data.sources.volume_boxes import VolumeBoxes
 from p2pftl.data.sources.copy_groups import merge_near_copies
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.npz import Npz
@@ -89,7 +90,7 @@ class LabelledData:
             raise _refuse(problem, fix)
         if self.model.is_classifier:
             fits = bool((self.labels >= 0).all())
-        elif isinstance(self.source, DicomBoxes):  # its boxes have one class, which has no name
+        elif isinstance(self.source, DicomBoxes | VolumeBoxes):  # one class, which has no name
             fits = len(own) == len(theirs)
         else:
             first = int(self.source.has_boxes)  # each source has its own name for the background

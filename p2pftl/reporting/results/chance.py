@@ -352,15 +352,16 @@ def _score_trivial_masks(cohort: VolumeCohort, row: int) -> list[float]:
     """Return each structure's baseline Dice score, from marking the whole volume or body."""
     from p2pftl.data.volumes.cohort import list_structure_labels
 
-    mask = cohort.masks[row]
-    body = cohort.volumes[row] > BODY_HU
+    is_drawn = cohort.masks[row] <= len(cohort.structures)
+    mask = cohort.masks[row][is_drawn]
+    body = (cohort.volumes[row] > BODY_HU)[is_drawn]
     scores = []
     for labels in list_structure_labels(cohort.nested, cohort.structures):
         true = np.isin(mask, [*labels])
         size, inside, room = map(np.count_nonzero, (true, true & body, body))
         # Marking the body is not a trivial prediction if the structure fills half of it or more.
         of_body = 2 * inside / (size + room) if 2 * inside < room else 0.0
-        scores.append(float(max(2 * size / (size + true.size), of_body)))
+        scores.append(float(max(2 * size / max(size + true.size, 1), of_body)))
     return scores
 
 

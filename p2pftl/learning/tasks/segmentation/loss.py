@@ -25,6 +25,7 @@ def compute_partial_label_loss(
     """Return the marginal cross-entropy plus the soft Dice loss of a batch of patches.
 
     Structures that were not contoured count as background, and are left out of the Dice loss.
+    Voxels that nobody has drawn count in neither term.
 
     Args:
         logits: output of the network, [B, 1 + structures, ...]
@@ -34,18 +35,21 @@ def compute_partial_label_loss(
     """
     classes = logits.shape[1]
     masks = targets.masks.to(logits.device).flatten(1)
+    is_drawn = masks < classes
+    masks = masks * is_drawn
     contoured = targets.contoured.to(logits)
     # [B, voxels, classes]: a view, as the channels are last in memory
-    probabilities = logits.softmax(1).movedim(1, -1).flatten(1, -2)
-    is_true = one_hot(masks, classes).to(probabilities)
+    probabilities = logits.softmax(1).movedim(1, -1).flatten(1, -2) * is_drawn[..., None]
+    is_true = one_hot(masks, classes).to(probabilities).mul_(is_drawn[..., None])
     counts = is_true.sum(1)
 
     # Row k marks the classes that are compatible with the mask value k.
     possible = torch.eye(classes, device=logits.device).repeat(len(logits), 1, 1)
     possible[:, 0, 1:] = 1 - contoured
     marginal = (probabilities * torch.bmm(is_true, possible)).sum(-1)
-    weights = (counts.sum(0).clamp(min=1) ** -balance)[masks]
-    cross_entropy = -(weights * marginal.clamp(min=LEAST_PROBABILITY).log()).sum() / weights.sum()
+    weights = (counts.sum(0).clamp(min=1) ** -balance)[masks] * is_drawn
+    logarithms = marginal.clamp(min=LEAST_PROBABILITY).log()
+    cross_entropy = -(weights * logarithms).sum() / weights.sum().clamp(min=LEAST_PROBABILITY)
 
     # Compute soft Dice over the batch, for the structures that are contoured and present.
     overlap = (torch.bmm(marginal[:, None], is_true)[:, 0, 1:] * contoured).sum(0)

@@ -14,7 +14,7 @@ from scipy.spatial import KDTree
 
 from p2pftl.data.volumes.cohort import StructureMask, VolumeCohort, list_structure_labels
 from p2pftl.data.volumes.geometry import Geometry
-from p2pftl.data.volumes.regions import Box, Mask, join_boxes
+from p2pftl.data.volumes.regions import Box, Mask, Region, join_boxes
 
 MIN_IOU = 0.1  # between a true and a predicted lesion, as in PI-CAI (Saha et al. 2024)
 # These two affect only the speed of HD95, see `_find_percentile`.
@@ -80,7 +80,9 @@ def measure_volumes(
         ):
             at = row, number - 1
             dice[at] = compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
-            distance[at] = compute_hd95(true, predicted, original.geometry, box)
+            distance[at] = compute_hd95(true, predicted, original.geometry, box, original.undrawn)
+            if original.undrawn:
+                true, predicted = _close_gaps(original.undrawn.to_mask(box), true, predicted)
             lesions[at], found[at], false[at] = match_lesions(true, predicted)
     return np.stack([dice, distance, lesions, found, false])
 
@@ -124,22 +126,32 @@ def compute_dice(true: Mask, predicted: Mask, thicknesses: Sequence[float]) -> f
     return float(2 * common / (first + second))
 
 
-def compute_hd95(true: Mask, predicted: Mask, geometry: Geometry, box: Box) -> float:
+def compute_hd95(true: Mask, predicted: Mask, geometry: Geometry, box: Box, undrawn: Region | None = None) -> float:
     """Return the 95th percentile of the distances between the surfaces of two masks, mm.
 
     It is the larger one of both directions, and the diagonal of the volume if a mask is empty.
 
     Args:
         box: the part of the volume that the masks cover
+        undrawn: the voxels that nobody has drawn. A mask has no known surface towards them.
     """
     if not (true.any() and predicted.any()):
         sides = np.linalg.norm([geometry.row_step, geometry.column_step], axis=1)
         return math.hypot(sum(geometry.thicknesses), *sides * geometry.shape[1:])
+    unknown = None
+    if undrawn:  # the voxels around the box may be undrawn too
+        limits = zip(box, geometry.shape, strict=True)
+        margins = [(min(side.start, 1), min(size - side.stop, 1)) for side, size in limits]
+        box = tuple(slice(s.start - a, s.stop + b) for s, (a, b) in zip(box, margins, strict=True))
+        true, predicted = (np.pad(mask, margins) for mask in (true, predicted))
+        unknown = undrawn.to_mask(box)
     part = geometry.crop(box)
     # In a single slice the surface is the outline. Top and bottom would make it the whole area.
     axes = (1, 2) if geometry.shape[0] == 1 else (0, 1, 2)
-    first = _find_surface(true, part, axes)
-    second = _find_surface(predicted, part, axes)
+    first = _find_surface(true, part, axes, unknown)
+    second = _find_surface(predicted, part, axes, unknown)
+    if not (len(first) and len(second)):
+        return math.nan
     return max(_find_percentile(first, second), _find_percentile(second, first))
 
 
@@ -165,19 +177,26 @@ def match_lesions(true: Mask, predicted: Mask) -> tuple[int, int, int]:
     return len(lesion_sizes), int((partners >= 0).sum()), len(finding_sizes) - len({*finding})
 
 
+def _close_gaps(undrawn: Mask, *masks: Mask) -> list[Mask]:
+    """Remove the slices that nobody has drawn, so that they do not cut one lesion into several."""
+    drawn = [~undrawn.all(plane) for plane in ((1, 2), (0, 2), (0, 1))]
+    return [mask[np.ix_(*drawn)] for mask in masks]
+
+
 def _label_components(mask: Mask, at: Mask) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
     """Return the connected-component index of each voxel in `at`, and the component sizes."""
     parts, count = label(mask, np.ones((3, 3, 3)))
     return parts[at].astype(np.int64) - 1, np.bincount(parts[mask], minlength=count + 1)[1:]
 
 
-def _find_surface(mask: Mask, geometry: Geometry, axes: Sequence[int]) -> Points:
+def _find_surface(mask: Mask, geometry: Geometry, axes: Sequence[int], unknown: Mask | None = None) -> Points:
     """Return the coordinates [k, 3] in mm of the voxels that lack a neighbour along `axes`."""
     core = tuple(slice(1, -1) if axis in axes else slice(None) for axis in range(3))
     inner = mask[core].copy()
+    filled = mask if unknown is None else mask | unknown
     for axis in axes:
         for side in (slice(2, None), slice(-2)):  # many times as fast as binary_erosion
-            inner &= mask[(*core[:axis], side, *core[axis + 1 :])]
+            inner &= filled[(*core[:axis], side, *core[axis + 1 :])]
     surface = mask.copy()
     surface[core] ^= inner
     slices, *pixels = np.unravel_index(np.flatnonzero(surface), mask.shape)

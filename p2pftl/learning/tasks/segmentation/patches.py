@@ -24,7 +24,7 @@ class PatchTargets:
     """The segmentation targets for a batch of patches.
 
     Attributes:
-        masks: [B, ...] int64: 0 background, k for structure k
+        masks: [B, ...] int64: 0 background, k for structure k, 255 where nobody has drawn
         contoured: [B, structures] bool: whether a structure was contoured in the patch's volume
     """
 
@@ -230,7 +230,11 @@ def _draw_corner(
     present = np.flatnonzero(cohort.contoured[row] & counts[1:].any(1)) + 1
     last = [max(size - side, 0) for size, side in zip(mask.shape, box, strict=True)]
     if not len(present) or generator.random() >= focus:
-        return tuple(int(generator.integers(0, end + 1)) for end in last)
+        corner = [int(generator.integers(0, end + 1)) for end in last]
+        drawn = np.flatnonzero(counts.any(0))
+        if len(drawn) and not counts[:, corner[0] : corner[0] + box[0]].any():
+            corner[0] = min(int(generator.choice(drawn)), last[0])  # else nothing would be learnt
+        return tuple(corner)
     structure = int(present[generator.integers(len(present))])
     # Search only the slice that holds the drawn voxel.
     ends = counts[structure].cumsum()

@@ -66,7 +66,7 @@ def _draw_patient(
     cohort: VolumeCohort, row: int, prediction: Labels, dice: float, caption: str
 ) -> npt.NDArray[np.uint8]:
     """Draw the slice with the most structures, with true outlines above predicted ones."""
-    mask = cohort.masks[row]
+    mask = cohort.get_drawn_labels(row)
     level = find_fullest_slice(mask)
     longer = max(mask.shape[1:])
     side = longer * math.ceil(MIN_SIDE / longer)
