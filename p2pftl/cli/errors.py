@@ -76,6 +76,10 @@ class ErrorHandlingGroup(TyperGroup):
             is_log = OUTPUT_IS_LOG_VARIABLE in os.environ
             shown = explain_full_disk(error) or error
             _print_error(shown.format_for_files() if is_log else str(shown))
+            if shown.answers and not is_log:
+                print_text("Run the command again with the options of one line:", sys.stderr)
+                for answer in shown.answers:
+                    print_text(f"  {answer}", sys.stderr)
             # After exit code 2, systemd leaves a node to its operator instead of restarting it.
             raise typer.Exit(1 if error.code == codes.RAY_DIED else 2) from None
         except KeyboardInterrupt:

@@ -1,10 +1,12 @@
 """The commands `new` and `import`, which guess how a data folder is laid out."""
 
+import glob
+import os
 import shutil
 import sys
 import textwrap
 from collections.abc import Iterable
-from dataclasses import fields, replace
+from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -33,7 +35,7 @@ Labels = Annotated[
     option(
         metavar="PATH",
         rich_help_panel=_PANEL,
-        help="The table, COCO file or folder of boxes or masks to use.",
+        help="The table, data list, COCO file or folder of boxes or masks to use.",
     ),
 ]
 Files = Annotated[
@@ -75,6 +77,30 @@ PatientColumn = Annotated[
 SiteColumn = Annotated[
     str | None, option(metavar="NAME", rich_help_panel=_PANEL, help="Column of the sites.")
 ]
+CopyColumns = Annotated[
+    str | None,
+    option(
+        metavar="NAMES",
+        rich_help_panel=_PANEL,
+        help="Further columns to copy from your table, for covariates and subgroups.",
+    ),
+]
+Undrawn = Annotated[
+    str | None,
+    option(
+        metavar="VALUE",
+        rich_help_panel=_PANEL,
+        help="Voxels that nobody has drawn: their value in the masks, 'skipped' slices, or 'none'.",
+    ),
+]
+Accept = Annotated[
+    str | None,
+    option(
+        metavar="LOSSES",
+        rich_help_panel=_PANEL,
+        help="Accept 'left-out' files, 'joined' masks or 'unused' tables, separated by commas.",
+    ),
+]
 
 
 @track_activity("examining the data")
@@ -96,6 +122,9 @@ def new(
     label_column: LabelColumn = None,
     patient_column: PatientColumn = None,
     site_column: SiteColumn = None,
+    copy_columns: CopyColumns = None,
+    undrawn: Undrawn = None,
+    accept: Accept = None,
     classes: Annotated[
         str | None,
         option(
@@ -159,6 +188,9 @@ def import_files(
     label_column: LabelColumn = None,
     patient_column: PatientColumn = None,
     site_column: SiteColumn = None,
+    copy_columns: CopyColumns = None,
+    undrawn: Undrawn = None,
+    accept: Accept = None,
     keep: Annotated[
         bool | None,
         typer.Option(
@@ -216,12 +248,16 @@ def _read_options(context: typer.Context) -> ImportOptions:
 
     given = context.params
     stated = {one.name: given[one.name] for one in fields(ImportOptions) if one.name in given}
-    return replace(
-        ImportOptions(**stated),
-        labels=Path(given["labels"]) if given["labels"] else None,
-        label_columns=_split_names(given["label_column"]),
-        classes=_split_names(given.get("classes")),
-    )
+    stated["labels"] = _find_file(given["labels"]) if given["labels"] else None
+    stated["label_columns"] = _split_names(given["label_column"])
+    stated |= {key: _split_names(given.get(key)) for key in ("classes", "copy_columns", "accept")}
+    return ImportOptions(**stated)
+
+
+def _find_file(text: str) -> Path:
+    """Return a path, or the only file that fits a pattern such as data/*.csv."""
+    found = [] if os.path.lexists(text) else glob.glob(os.path.expanduser(text))
+    return Path(found[0] if len(found) == 1 else text)
 
 
 def _split_names(text: str | None) -> tuple[str, ...]:

@@ -5,7 +5,7 @@ import errno
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 from p2pftl.core import codes
@@ -30,7 +30,13 @@ class P2pftlError(Exception):
         fix: how to fix it, or ""
         quoted: the part of `problem` that is another exception's message. It is for the terminal
             only, see `format_for_files`.
+
+    Attributes:
+        answers: for a question, a line with the options of each answer. They may hold paths, so
+            only the terminal shows them.
     """
+
+    answers: Sequence[str] = ()
 
     def __init__(
         self, code: str, problem: str, *, where: str = "", fix: str = "", quoted: str = ""

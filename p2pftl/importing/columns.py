@@ -6,29 +6,21 @@ from dataclasses import replace
 from pathlib import PureWindowsPath
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError
+from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.core.utils.terminal_text import join_names
-from p2pftl.data.cells import is_missing, parse_numbers
+from p2pftl.data.cells import is_missing
 from p2pftl.data.column_aliases import ALIASES, SPLIT_NAMES, simplify_column_name
-from p2pftl.data.dicom.header_ids import ID_SCOPES
-from p2pftl.data.manifest import BAG_COLUMNS, ID_COLUMNS, ORIGIN_COLUMNS
+from p2pftl.data.dicom.header_ids import ISSUER, PATIENT_ID
+from p2pftl.data.manifest import BAG_COLUMNS, ORIGIN_COLUMNS
+from p2pftl.data.table_numbers import make_unambiguous
 from p2pftl.data.tables import Table, list_cells
 from p2pftl.importing.imported_data import ImportedData
+from p2pftl.importing.options import ImportOptions
 
-_KNOWN_COLUMNS = (
-    *("file", "label", "mask", *ORIGIN_COLUMNS, *BAG_COLUMNS, "split_group", "exclude"),
-    *("kernel", "slice_mm", "structures", "mask_names", "mask_values", "channel"),
+_STANDARD_COLUMNS = (
+    *("file", "label", "mask", *ORIGIN_COLUMNS, *BAG_COLUMNS, "split_group", "exclude", "kernel"),
+    *("slice_mm", "structures", "mask_names", "mask_values", "channel", "undrawn", "lesions"),
 )
-_DICOM_COLUMNS = (*ID_COLUMNS, *ID_SCOPES)
-_PERSONAL = re.compile(
-    r"^(?!site|hospital|scanner|model|class|kernel|protocol).*name|birth|geburt|address|phone|email"
-    r"|^(dob|born|zip.*|post(al)?code|ssn|first|last|(pre)?nom|nombre|apellidos?)$"
-)
-_DATE = re.compile(r"\d+([-./])\w+\1\d+")
-_MIN_ID = 10**5  # a larger whole number is taken for an id or a date
-_MAX_CATEGORIES = 50
-_MAX_CATEGORIES_WITHOUT_PATIENTS = 5  # a study has more people, so these cannot be their names
-_WORD_BREAK = re.compile(r"[\s,._]+")
 
 
 def find_column(table: Table, standard: str) -> str | None:
@@ -69,44 +61,42 @@ def make_column_question(table: Table, standard: str, names: Iterable[str]) -> D
     return DataError(codes.AMBIGUOUS_LAYOUT, problem, where=table.header_place, fix=fix)
 
 
-def drop_unusable_columns(data: ImportedData, wanted: Collection[str] = ()) -> ImportedData:
-    """Keep of the user's other columns only those that can be subgroups or covariates.
+def keep_named_columns(
+    data: ImportedData, options: ImportOptions, wanted: Collection[str] = ()
+) -> ImportedData:
+    """Keep of the user's further columns only the named ones, as any other may identify a patient.
 
     Args:
-        wanted: the columns that the scenario names, which are always kept
+        wanted: the columns that the scenario names
+
+    Raises:
+        DataError: E334 if `--copy-columns` names no column, or for an ambiguous number
     """
-    kept = {*_KNOWN_COLUMNS, *map(str.lower, (*wanted, *data.keys.get("targets", ())))}
     names = dict.fromkeys(name for row in data.rows for name in row)
-    others = (n for n in names if n not in kept and simplify_column_name(n) not in _DICOM_COLUMNS)
-    dropped = [name for name in others if not _is_usable(data, name)]
-    rows = [{name: row[name] for name in row if name not in dropped} for row in data.rows]
-    if dropped:
+    for name in {*map(str.lower, options.copy_columns)} - {*names, *data.column_types}:
+        problem = f"the table of the labels has no column {name}"
+        fix = suggest_name(name, names)
+        raise DataError(codes.INVALID_MANIFEST, problem, where="--copy-columns", fix=fix)
+    named = {*map(str.lower, (*options.copy_columns, *wanted, *data.keys.get("targets", ())))}
+    kept = {*_STANDARD_COLUMNS, data.id_column, *named}
+    if simplify_column_name(data.id_column) == PATIENT_ID:
+        kept.update(name for name in names if simplify_column_name(name) == ISSUER)
+    types = {name: data.column_types[name] for name in sorted(named & data.column_types.keys())}
+    for doubt in filter(None, (kind.doubt for kind in types.values())):
+        raise doubt
+    # The cells that showed the user's decimal mark may not be copied.
+    numeric = {name for name, kind in types.items() if kind.is_number}
+    rows = [
+        {n: make_unambiguous(row[n]) if n in numeric else row[n] for n in row if n in kept}
+        for row in data.rows
+    ]
+    if dropped := [name for name in names if name not in kept]:
         problem = (
-            f"columns not copied, because they could identify a patient: {join_names(dropped)};"
-            " to use one, name it in the scenario, and run `p2pftl import`"
+            f"columns not copied: {join_names(dropped)}; to use one, name it by --copy-columns, or"
+            " in the scenario and run `p2pftl import`"
         )
         data = data.add_note(codes.INVALID_MANIFEST, problem)
     return replace(data, rows=rows)
-
-
-def _is_usable(data: ImportedData, column: str) -> bool:
-    """Return whether a column holds measured values, or values that several patients share."""
-    filled = [row for row in data.rows if row.get(column)]
-    cells = {row[column] for row in filled}
-    if _PERSONAL.search(simplify_column_name(column)) or any(map(_DATE.match, cells)):
-        return False
-    numbers = parse_numbers(cells)
-    if 2 * len(numbers) > len(cells):
-        return max(map(abs, numbers)) < _MIN_ID or not all(map(float.is_integer, numbers))
-    patients = {row.get("patient") or row.get("split_group") or id(row) for row in filled}
-    limit = _MAX_CATEGORIES if "patient" in data.stated else _MAX_CATEGORIES_WITHOUT_PATIENTS
-    is_shared = len(cells) <= min(limit, max(2, len(patients) / 2))
-    return is_shared and ("patient" in data.stated or not all(map(_is_like_name, cells)))
-
-
-def _is_like_name(cell: str) -> bool:
-    """Return whether a cell is written like Jane Doe, DOE, J. or DICOM's Doe^Jane."""
-    return "^" in cell or sum(word[:1].isupper() for word in _WORD_BREAK.split(cell)) > 1
 
 
 def _holds_splits(cells: Sequence[str]) -> bool:

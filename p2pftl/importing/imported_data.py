@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from p2pftl.data.annotations import AnnotatedImage
+from p2pftl.data.column_types import ColumnType
 from p2pftl.data.findings import DataWarning, SkipReason
 
 Row = Mapping[str, str]
@@ -25,7 +26,9 @@ class ImportedData:
         id_column: the column that identifies a case
         stated: the columns of `rows` that the user's own files give, each with its origin
         tables: the user's tables that were read
-        unused_tables: the other tables
+        column_types: the type of each column of those tables
+        unused_tables: the other tables, and the lists of a split that no row reflects
+        losses: what the rows lose of the folder, see `losses`
         sources: the further files from which labels or boxes were copied
         boxes: the boxes of each picture in pixels, by its cell `file`
         categories: the categories of `boxes`
@@ -43,7 +46,9 @@ class ImportedData:
     id_column: str = "file"
     stated: Mapping[str, str] = field(default_factory=dict)
     tables: Sequence[Path] = ()
+    column_types: Mapping[str, ColumnType] = field(default_factory=dict)
     unused_tables: Sequence[Path] = ()
+    losses: Mapping[str, str] = field(default_factory=dict)
     sources: Sequence[Path] = ()
     boxes: Mapping[str, AnnotatedImage] = field(default_factory=dict)
     categories: Sequence[str] = ()
@@ -55,7 +60,7 @@ class ImportedData:
     @property
     def label_column(self) -> str:
         """The column that a case cannot do without, or "" for boxes and targets."""
-        if self.boxes or "targets" in self.keys or not self.rows:
+        if self.use.endswith("boxes") or "targets" in self.keys or not self.rows:
             return ""
         return "mask" if self.use == "volumes" else "label"
 

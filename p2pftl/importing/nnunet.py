@@ -1,7 +1,7 @@
 """Import a data set in the layout of nnU-Net or of the Medical Segmentation Decathlon."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -16,9 +16,11 @@ from p2pftl.data.path_names import is_image
 from p2pftl.data.volumes.cases import CHANNEL_NUMBER
 from p2pftl.data.volumes.normalisation import PER_IMAGE
 from p2pftl.importing.imported_data import ImportedData, format_cell
+from p2pftl.importing.layouts.image_folder import UNLABELLED_TEST
 from p2pftl.importing.picture_masks import choose_picture_window, list_imported_cases
 
 NNUNET_FILE = "dataset.json"
+_IGNORE = "ignore"  # the label of the voxels that nobody has drawn
 _CT_NAME = re.compile(r"(?i)(?<![a-z])(cb|ce|nc)?ct(a|res)?(?![a-z])")  # not SPECT or nonCT
 
 
@@ -39,12 +41,9 @@ def import_nnunet(root: Path, folder: Path) -> ImportedData:
     """
     where = f"{folder}: {NNUNET_FILE}"
     content = read_json(folder / NNUNET_FILE, where, codes.INVALID_MANIFEST)
-    labels = _parse_nnunet_labels(content, where)
-    channel, is_ct, notes = _choose_channel(content, where)
+    labels = parse_labels(content, where)
+    channel, is_ct, notes = choose_channel(content, where)
     shared = {} if channel is None else {"channel": str(channel)}
-    shared["mask_values"] = ";".join(
-        f"{value}={name.replace(';', ',')}" for name, values in labels.items() for value in values
-    )
     pairs = {"": _pair_files(folder / "imagesTr", folder / "labelsTr", channel)}
     if (folder / "labelsTs").is_dir():
         pairs["test"] = _pair_files(folder / "imagesTs", folder / "labelsTs", channel)
@@ -61,17 +60,33 @@ def import_nnunet(root: Path, folder: Path) -> ImportedData:
     if not rows:
         problem = "the folder imagesTr holds no images"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=str(folder))
-    structures = {name: "|".join(map(str, values)) for name, values in labels.items()}
-    keys: dict[str, object] = {"structures": structures, "complete": [*structures]}
+    tests = folder / "imagesTs"
+    unlabelled = list_files(tests) if tests.is_dir() and "test" not in pairs else []
     data = ImportedData(
         "volumes",
         root,
         "in nnU-Net's layout",
         rows,
-        keys,
         sources=[folder / NNUNET_FILE],
+        left_out=dict.fromkeys(unlabelled, UNLABELLED_TEST),
         notes=notes,
     )
+    return add_declared_structures(data, labels, is_ct=is_ct)
+
+
+def add_declared_structures(
+    data: ImportedData, labels: Mapping[str, Sequence[int]], *, is_ct: bool
+) -> ImportedData:
+    """Name the values of the masks by the result of `parse_labels`, and add the source's keys."""
+    shared = {"undrawn": str(labels[_IGNORE][0])} if _IGNORE in labels else {}
+    labels = {name: values for name, values in labels.items() if name != _IGNORE}
+    shared["mask_values"] = ";".join(
+        f"{value}={name.replace(';', ',')}" for name, values in labels.items() for value in values
+    )
+    rows = [{**row, **shared} for row in data.rows]
+    data = replace(data, rows=rows)
+    structures = {name: "|".join(map(str, values)) for name, values in labels.items()}
+    keys: dict[str, object] = {"structures": structures, "complete": [*structures]}
     if is_image(Path(rows[0]["file"])):
         keys = {"pictures": True, **keys, **choose_picture_window(list_imported_cases(data))}
     elif not is_ct:  # as nnU-Net does
@@ -92,13 +107,15 @@ def _pair_files(images: Path, masks: Path, channel: int | None) -> Iterator[tupl
             yield file.with_name(ct_name), masks / CHANNEL_NUMBER.sub("", file.name)
 
 
-def _choose_channel(content: Any, where: str) -> tuple[int | None, bool, tuple[DataWarning, ...]]:
+def choose_channel(content: Any, where: str) -> tuple[int | None, bool, tuple[DataWarning, ...]]:
     """Return the channel to read (None for single-channel data), whether it is a CT, and warnings.
 
     Raises:
         DataError: E334 if the channels are not numbered
     """
     names = content.get("channel_names") or content.get("modality") or {0: "CT"}
+    if isinstance(names, str | list):  # as in MONAI's data lists
+        names = dict(enumerate([names] if isinstance(names, str) else names))
     if not isinstance(names, dict) or not all(str(number).isdecimal() for number in names):
         fix = 'write "channel_names": {"0": "CT"}'
         problem = "the channels in nnU-Net's dataset.json are not keyed by numbers"
@@ -115,11 +132,13 @@ def _choose_channel(content: Any, where: str) -> tuple[int | None, bool, tuple[D
     return channel, bool(found), (DataWarning(codes.NOT_A_CT_SLICE, problem),)
 
 
-def _parse_nnunet_labels(content: Any, where: str) -> dict[str, tuple[int, ...]]:
-    """Map each nnU-Net label or region name to its mask values, excluding the background.
+def parse_labels(
+    content: Any, where: str, *, keeps_zero: bool = False
+) -> dict[str, tuple[int, ...]]:
+    """Map each nnU-Net label or region name to its values. 0 is the background, unless it is kept.
 
     Raises:
-        DataError: E334 if the file is damaged, or has an ignore label
+        DataError: E334 if the file is damaged
     """
     problem = "the file has no valid nnU-Net list of labels"
     fix = 'write "labels": {"liver": 1}'
@@ -131,9 +150,6 @@ def _parse_nnunet_labels(content: Any, where: str) -> dict[str, tuple[int, ...]]
         for name, given in pairs:
             listed = given if isinstance(given, list) else [given]
             values = [int(str(value)) for value in listed]
-            labels[name] = (*labels.get(name, ()), *filter(None, values))
-        if "ignore" not in labels:
-            return {name: values for name, values in labels.items() if values}
-        problem = "the nnU-Net data set has an ignore label, which is not supported"
-        fix = "use fully labelled cases only"
+            labels[name] = (*labels.get(name, ()), *(one for one in values if one or keeps_zero))
+        return {name: values for name, values in labels.items() if values}
     raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)

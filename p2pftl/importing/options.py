@@ -1,13 +1,22 @@
 """What a user states about a data folder. A statement wins over any guess."""
 
+import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.data.dicom.header_ids import ID_SCOPES, PATIENT_ID
 from p2pftl.data.tables import TABLE_SUFFIXES
+from p2pftl.data.volumes.undrawn import SKIPPED
 
 Task = Literal["classification", "multilabel", "regression", "detection", "segmentation"]
+LEFT_OUT = "left-out"
+JOINED = "joined"
+UNUSED = "unused"
+LOSSES = (LEFT_OUT, JOINED, UNUSED)
+ALL_DRAWN = "none"
 
 
 @dataclass(frozen=True)
@@ -24,6 +33,12 @@ class ImportOptions:
         label_columns: the column of the classes or masks, or the columns of the targets
         classes: the expected class names, which are never taken for masks or splits
         source: the expected data source, which decides if the folder has several formats
+        copy_columns: further columns of the user's table that the study's table gets
+        undrawn: the value of the voxels that nobody has drawn, `SKIPPED` or `ALL_DRAWN`
+        accept: the `LOSSES` that the user has accepted, see `losses`
+
+    Raises:
+        UsageError: E613 for an unknown value of `undrawn` or `accept`
     """
 
     task: Task | None = None
@@ -36,6 +51,24 @@ class ImportOptions:
     site_column: str | None = None
     classes: tuple[str, ...] = ()
     source: str | None = None
+    copy_columns: tuple[str, ...] = ()
+    undrawn: str | None = None
+    accept: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        for name in {*self.accept}.difference(LOSSES):
+            fix = suggest_name(name, LOSSES)
+            raise UsageError(codes.INVALID_OPTIONS, f"{name} is unknown", where="--accept", fix=fix)
+        if self.undrawn and not re.fullmatch(rf"{SKIPPED}|{ALL_DRAWN}|-?[1-9]\d*", self.undrawn):
+            problem = f"{self.undrawn} names no voxels"
+            fix = f"give a value of the masks such as 255, or {SKIPPED}, or {ALL_DRAWN}"
+            raise UsageError(codes.INVALID_OPTIONS, problem, where="--undrawn", fix=fix)
+
+    @property
+    def shifts(self) -> list[int]:
+        """The differences that the templates state between numbers, such as -1 for {id-1}."""
+        texts = re.findall(r"\{\w+([+-]\d+)[,}]", f"{self.files} {self.masks}")
+        return [*map(int, texts)]
 
     @property
     def table(self) -> Path | None:

@@ -21,6 +21,7 @@ from p2pftl.data.volumes.picture_masks import parse_label, read_picture_mask
 from p2pftl.data.volumes.pictures import read_picture, round_grey_values
 from p2pftl.data.volumes.scales import OTHER, guess_common_scale
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell
+from p2pftl.importing.layouts.image_folder import REJECTED
 from p2pftl.importing.layouts.label_tables import TableReader
 from p2pftl.importing.layouts.names import name_structure
 from p2pftl.importing.name_patterns import MIN_UNNUMBERED_GROUPS
@@ -76,11 +77,16 @@ def add_picture_structures(data: ImportedData, chosen: Sequence[str]) -> Importe
     Raises:
         DataError: E3xx if no picture has a readable mask
     """
-    names = {name for row in data.rows for name in row.get("mask_names", "").split(";")}
-    if wanted := names.intersection(chosen):
+    by_row = [row.get("mask_names", "").split(";") for row in data.rows]
+    names = {name for own in by_row for name in own}
+    wanted = names.intersection(chosen)
+    has_further_masks = any("" in own and any(own) for own in by_row)
+    if wanted or (chosen and has_further_masks):
         # Another chosen structure is a value in the masks that have no name.
         wanted |= {""} if {*chosen} - names else set()
-        data = replace(data, rows=[_keep_masks(row, wanted) for row in data.rows])
+        rows = [_keep_masks(row, wanted) for row in data.rows]
+        rejected = dict.fromkeys(_list_masks(data, data.rows) - _list_masks(data, rows), REJECTED)
+        data = replace(data, rows=rows, left_out={**data.left_out, **rejected})
     notes = WarningCollector()
     cases = []
     for case in sample_evenly(list_imported_cases(data), SAMPLED_MASKS):
@@ -108,6 +114,10 @@ def list_imported_cases(data: ImportedData) -> list[Case]:
 
 def _name_masks(row: Row) -> str:
     return ";".join(name_structure(mask, row["file"]) for mask in row["mask"].split(";"))
+
+
+def _list_masks(data: ImportedData, rows: Sequence[Row]) -> set[Path]:
+    return {data.path / mask for row in rows for mask in row["mask"].split(";") if mask}
 
 
 def _keep_masks(row: Row, names: Collection[str]) -> Row:

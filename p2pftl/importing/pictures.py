@@ -16,7 +16,11 @@ from p2pftl.data.grouping import sample_evenly
 from p2pftl.data.image_file import PictureDecoder
 from p2pftl.importing.imported_data import ImportedData, Row
 from p2pftl.importing.layouts.boxes import import_boxes
-from p2pftl.importing.layouts.class_folders import ClassFolders, guess_class_folders
+from p2pftl.importing.layouts.class_folders import (
+    NUMBERED_FOLDERS,
+    ClassFolders,
+    guess_class_folders,
+)
 from p2pftl.importing.layouts.image_folder import ImageFolder
 from p2pftl.importing.layouts.label_tables import MatchedTable, TableReader
 from p2pftl.importing.layouts.labels import import_labels, list_label_tables
@@ -80,7 +84,7 @@ def _find_class_folders(reader: TableReader) -> ClassFolders | None:
     has_expected = not {*map(simplify_spelling, options.classes)}.isdisjoint(
         map(simplify_spelling, sizes)
     )
-    if has_expected or found.question:
+    if has_expected or found.question not in ("", NUMBERED_FOLDERS):
         return found if sizes else None
     if len({*map(simplify_spelling, sizes)}) < 2 or max(sizes.values()) < 2:
         return None

@@ -6,7 +6,7 @@ subfolder, because it could identify a patient.
 
 import os
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path, PureWindowsPath
@@ -23,14 +23,18 @@ from p2pftl.data.import_record import list_unlisted_files
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.npz_file import is_npz
 from p2pftl.data.path_names import SPLIT_WORD, find_matching_word, is_image, split_words
+from p2pftl.data.plain_layouts import list_tables
 from p2pftl.data.tables import Table
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.formats import is_volume_file
 from p2pftl.importing.arrays import import_archive
+from p2pftl.importing.data_lists import import_data_list, read_data_lists
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell
 from p2pftl.importing.layouts.image_folder import ImageFolder, list_image_folder
 from p2pftl.importing.layouts.label_tables import TableReader, read_tables
 from p2pftl.importing.layouts.names import name_table
+from p2pftl.importing.layouts.numbering import check_mask_numbers
+from p2pftl.importing.losses import find_losses
 from p2pftl.importing.nnunet import NNUNET_FILE, import_nnunet, is_nnunet_folder
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.patients import add_origins, check_dicom_patients_are_whole, settle_patients
@@ -38,11 +42,11 @@ from p2pftl.importing.picture_masks import STRAY_FILES, add_picture_structures
 from p2pftl.importing.pictures import import_pictures, measure_pictures
 from p2pftl.importing.scans import SAMPLED_FILES, import_scans
 from p2pftl.importing.stated_layout import StatedLayout, match_layout
-from p2pftl.importing.volume_masks import add_structures, import_volume_masks
+from p2pftl.importing.volume_masks import add_structures, import_volume_masks, mark_undrawn_voxels
 
 STATE_THE_PATHS = (
-    "state the paths, as in --files 'images/{id}.png' --masks 'masks/{id}.png', or write a table"
-    " with the columns file,mask or file,label and name it by --labels"
+    "state the paths by --files and --masks, or write a table with the columns file,mask or"
+    " file,label and name it by --labels"
 )
 STRAY_SHARE = 0.1  # images up to this fraction of the main format are ignored as previews or icons
 _PICTURE = "image"
@@ -101,9 +105,14 @@ def import_folder(folder: Path, options: ImportOptions) -> ImportedData:
     if layout and data.is_dicom and options.has_field("patient") and not options.patient_column:
         check_dicom_patients_are_whole(data)
     _check_options_are_used(data, tables, options)
-    unused = [Path(table.name) for table in tables if Path(table.name) not in data.tables]
-    unused += [file for file in files if _is_unreadable_table(file, data)]
-    return _count_unused_files(replace(data, unused_tables=unused), files)
+    if options.undrawn:
+        data = mark_undrawn_voxels(data, options.undrawn)
+    unused = [*dict.fromkeys(_list_unused_tables(data, files))]
+    data = _count_unused_files(replace(data, unused_tables=unused), files)
+    images = ImageFolder(root, files, {}).select_images(chain(*kinds.values()))
+    keys = layout.file_keys if layout else {}
+    reader = TableReader(images, tables, options, data.is_dicom, keys)
+    return replace(data, losses=find_losses(data, reader))
 
 
 def _import_labels(
@@ -130,6 +139,9 @@ def _import_labels(
         folder = list_image_folder(root, files, candidates, classes, stated)
         return TableReader(folder, tables, options, is_dicom, layout.file_keys if layout else {})
 
+    if not layout and (data := import_data_list(root, files, options)):
+        pictures = ImageFolder(root, files, {}).select_images(kinds[_PICTURE])
+        return measure_pictures(data, pictures) if data.use == "images" else data
     # Try the layouts of masks first, because they may mix formats.
     if options.allows("segmentation") and not options.masks:
         nnunet = [f.parent for f in files if f.name == NNUNET_FILE and is_nnunet_folder(f.parent)]
@@ -146,6 +158,10 @@ def _import_labels(
     if data.use in ("images", "coco_boxes"):
         data = measure_pictures(data, reader.folder)
     data = _check_inputs_are_no_masks(data, reader)
+    if data.use == "volumes" and not (data.tables or options.shifts):
+        _check_numbering(
+            data, layout.masks if layout and options.masks else reader.folder.found.masks
+        )
     return replace(data, left_out={**reader.folder.left_out, **data.left_out})
 
 
@@ -217,13 +233,17 @@ def _check_inputs_are_no_masks(data: ImportedData, reader: TableReader) -> Impor
     if data.use == "volumes" and is_guessed and 2 * len(found.doubtful) >= len(inputs):
         problem = f"{len(found.doubtful):,} further masks fit no image: which masks are to be used?"
         raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=STATE_THE_PATHS)
-    if data.use == "volumes" and is_guessed and found.are_counted_from_zero:
-        problem = "the masks are numbered from 0, and the images are not: which belong together?"
-        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(data.path), fix=STATE_THE_PATHS)
     if suspects:
         problem = f"{len(suspects):,} inputs look like segmentation masks, and are used as stated"
         data = data.add_note(codes.AMBIGUOUS_LAYOUT, problem)
     return data
+
+
+def _check_numbering(data: ImportedData, masks: Collection[Path]) -> None:
+    """Raise E335 if some masks fit no image, and may all be numbered from another start."""
+    cells = {format_cell(data.path, mask) for mask in masks if mask not in data.left_out}
+    if cells.difference(mask for row in data.rows for mask in row["mask"].split(";")):
+        check_mask_numbers([row["file"] for row in data.rows], sorted(cells), str(data.path))
 
 
 def _list_files_of_folders(data: ImportedData, files: Sequence[Path]) -> Iterator[Row]:
@@ -308,7 +328,10 @@ def _check_options_are_used(
         DataError: E333 for another task, E334 for an unused column
     """
     where = str(data.path)
-    sources = {"detection": ("coco_boxes", "dicom_boxes"), "segmentation": ("volumes",)}
+    sources = {
+        "detection": ("coco_boxes", "dicom_boxes", "volume_boxes"),
+        "segmentation": ("volumes",),
+    }
     if options.task in sources and data.use not in sources[options.task]:
         labels = "masks" if options.task == "segmentation" else "boxes"
         fix = STATE_THE_PATHS if labels == "masks" else "docs/reference/data.md shows the layouts"
@@ -323,11 +346,18 @@ def _check_options_are_used(
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
 
 
-def _is_unreadable_table(file: Path, data: ImportedData) -> bool:
-    """Return whether a file is a spreadsheet, or a list such as test.txt that no row reflects."""
-    if file.suffix.lower() == ".txt" and find_matching_word(file.stem, SPLIT_WORD):
-        return not (data.boxes or any(row.get("split") for row in data.rows))
-    return file.suffix.lower() in (".xlsx", ".xls", ".ods")
+def _list_unused_tables(data: ImportedData, files: Sequence[Path]) -> Iterator[Path]:
+    """Yield the tables that gave nothing, and lists such as test.txt if no row has a split."""
+    used = {file.resolve() for file in data.tables}
+    yield from (file for file in list_tables(files) if file.resolve() not in used)
+    if data.boxes or any(row.get("split") for row in data.rows):
+        return
+    for file in files:
+        if file.suffix.lower() in (".txt", ".json") and file not in data.sources:
+            is_named = find_matching_word(file.stem, SPLIT_WORD) or "split" in file.stem.lower()
+            if is_named:
+                yield file
+    yield from (file for file in read_data_lists(files) if file not in data.sources)
 
 
 def _count_unused_files(data: ImportedData, files: Sequence[Path]) -> ImportedData:

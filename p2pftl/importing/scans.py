@@ -18,9 +18,15 @@ from p2pftl.data.findings import DataWarning
 from p2pftl.data.grouping import group_by, sample_evenly
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.importing.imported_data import ImportedData
-from p2pftl.importing.layouts.class_folders import MAX_CLASSES, ClassFolders, guess_class_folders
+from p2pftl.importing.layouts.class_folders import (
+    MAX_CLASSES,
+    NUMBERED_FOLDERS,
+    ClassFolders,
+    guess_class_folders,
+)
 from p2pftl.importing.layouts.label_tables import TableReader
 from p2pftl.importing.layouts.labels import import_labels, list_label_tables
+from p2pftl.importing.layouts.lesion_tables import import_lesion_table
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.volume_masks import (
     import_dicom_masks,
@@ -36,7 +42,7 @@ _VOC_NAME = re.compile(r"(?i)\d+(\.\d+)+(_\d+)?\.xml")
 
 
 def import_scans(reader: TableReader, scans: Sequence[Path]) -> ImportedData:
-    """Look for labels in a table, then for boxes or masks, and finally for class folders.
+    """Look for lesions or labels in a table, then for boxes or masks, and last for class folders.
 
     Args:
         scans: the DICOM files or else the volume files of the folder
@@ -53,6 +59,8 @@ def import_scans(reader: TableReader, scans: Sequence[Path]) -> ImportedData:
         problem = f"the folder contains {len(scans):,} DICOM files, but no readable CT slice"
         fix = "give a folder of CT series; convert MR or PET to NIfTI, and radiographs to PNG"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=str(root), fix=fix)
+    if options.allows("detection") and (lesions := import_lesion_table(reader)):
+        return replace(lesions, is_dicom=is_dicom)
     finds_boxes = is_dicom and options.allows("detection")
     box_tables = [one for one in reader.tables if finds_boxes and has_box_columns(one.columns)]
     reader = replace(reader, tables=[one for one in reader.tables if one not in box_tables])
@@ -82,7 +90,7 @@ def _find_class_folders(reader: TableReader, headers: Sequence[ListedSlice]) -> 
     found = guess_class_folders(reader.folder)
     labels = found.labels
     sizes = found.count_images()
-    if len(sizes) < 2 or found.question:
+    if len(sizes) < 2 or found.question not in ("", NUMBERED_FOLDERS):
         return None
     if headers:  # a folder with only one patient is a patient folder, not a class
         labelled = (entry for entry in headers if entry.file.path in labels)

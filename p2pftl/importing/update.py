@@ -23,9 +23,10 @@ from p2pftl.importing.case_files import (
     update_cases,
     write_text,
 )
-from p2pftl.importing.columns import drop_unusable_columns
+from p2pftl.importing.columns import keep_named_columns
 from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.options import ImportOptions, Task
+from p2pftl.importing.questions import import_or_ask
 from p2pftl.importing.recognition import import_folder
 from p2pftl.scenario.load import expand_data_paths
 from p2pftl.scenario.parsing.validation import resolve_path
@@ -38,6 +39,7 @@ _TASKS: dict[str | None, Task | None] = {
     "labelled_volumes": "classification",
     "volumes": "segmentation",
     "coco_boxes": "detection",
+    "volume_boxes": "detection",
     None: None,  # a twin in site.yaml
 }
 _LAYOUT_KEYS = {"folders", "group_pattern"}
@@ -141,9 +143,9 @@ def _import_section(
     if labels and is_imported(labels):
         recorded_root, recorded = read_recorded_options(labels)
         options = replace(recorded, **stated)
-        data = drop_unusable_columns(
-            import_folder(paths.get("path", recorded_root), options), columns
-        )
+        # New files that have no label yet must not stop the update of an accepted reading.
+        read = import_or_ask if stated.keys() - {"copy_columns"} else import_folder
+        data = keep_named_columns(read(paths.get("path", recorded_root), options), options, columns)
         if data.use != recorded.source or options.has_targets != recorded.has_targets:
             problem = "the data now have another kind of labels than this table"
             fix = "give the table's task by --task, or start another scenario by `p2pftl new`"
@@ -154,7 +156,9 @@ def _import_section(
         fix = "add --files, as in '{label}/{patient}_{id}.png'"
         raise UsageError(codes.INVALID_OPTIONS, problem, where=str(file), fix=fix)
     options = replace(_read_options(section, labels), **stated)
-    data = drop_unusable_columns(import_folder(root, options), columns)
+    # The scenario's own table has already chosen the files.
+    read = import_folder if labels and not stated else import_or_ask
+    data = keep_named_columns(read(root, options), options, columns)
     case_file = name_case_file(data, file.with_name("-".join([file.stem, *key_path[1:][-1:]])))
     if not data.rows:
         raise UsageError(codes.INVALID_OPTIONS, "these data need no table", where=str(root))

@@ -9,11 +9,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError
+from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.grouping import collect_values, sample_evenly
 from p2pftl.data.path_names import is_image
+from p2pftl.data.volumes.case_reader import select_masks_of_series
 from p2pftl.data.volumes.cases import Case
 from p2pftl.data.volumes.dicom_masks import list_structure_names
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
@@ -21,6 +22,7 @@ from p2pftl.data.volumes.formats import get_stem, is_volume_file, name_mask_file
 from p2pftl.data.volumes.volume_finder import IMAGE_NAME, VOLUME_FILE, VolumeFinder
 from p2pftl.importing.imported_data import ImportedData, format_cell
 from p2pftl.importing.layouts.label_tables import TableReader
+from p2pftl.importing.options import ALL_DRAWN
 from p2pftl.importing.picture_masks import list_found_pairs, list_imported_cases
 
 SAMPLED_CASES = 8  # cases whose masks are read
@@ -125,6 +127,23 @@ def add_structures(data: ImportedData) -> ImportedData:
     return replace(data, keys=keys)
 
 
+def mark_undrawn_voxels(data: ImportedData, undrawn: str) -> ImportedData:
+    """Fill the column `undrawn` as `--undrawn` states. Its value is then no structure.
+
+    Raises:
+        UsageError: E613 for data without a table of masks
+    """
+    if data.label_column != "mask":
+        problem = "only a folder of images with masks can have undrawn voxels"
+        raise UsageError(codes.INVALID_OPTIONS, problem, where="--undrawn", fix="remove the option")
+    structures = {name: own for name, own in data.keys["structures"].items() if own != undrawn}
+    keys = {**data.keys, "structures": structures}
+    if "complete" in keys or (len(structures) == 1 and "pictures" not in keys):
+        keys["complete"] = [*structures]
+    cell = "" if undrawn == ALL_DRAWN else undrawn
+    return replace(data, rows=[{**row, "undrawn": cell} for row in data.rows], keys=keys)
+
+
 def make_pattern(name: str) -> str:
     """Return the regular expression that matches a structure's name or number in the masks."""
     return name if name.isdigit() else f"(?i){re.escape(name)}"
@@ -145,13 +164,20 @@ def _is_volume_name(file: Path) -> bool:
 
 def _select_masks(case: Case) -> dict[Path, str]:
     """Map each mask file of a case to its format: "volume file", "RTSTRUCT" or "SEG"."""
-    return {
-        file: kind.name
+    finder = VolumeFinder()
+    masks = {
+        file: kind
         for place in case.masks
-        for file, kind in VolumeFinder().identify_files(place, case.where).items()
+        for file, kind in finder.identify_files(place, case.where).items()
         if kind.name in (VOLUME_FILE, "RTSTRUCT", "SEG")
         and not (kind.name == VOLUME_FILE and case.mask == case.image and _is_volume_name(file))
     }
+    if any(kind.references for kind in masks.values()):
+        slices = finder.identify_files(case.image, case.where).values()
+        masks = {
+            **select_masks_of_series(masks, {one.series for one in slices if one.name == "CT"})
+        }
+    return {file: kind.name for file, kind in masks.items()}
 
 
 def _list_structures_of_readable_cases(cases: Sequence[Case]) -> list[set[str]]:

@@ -11,6 +11,7 @@ from p2pftl.data.sources.whole_study import list_whole_study
 from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.load import load_scenario
 from tests.support.data.ct_volume import make_volume, write_nifti, write_series
+from tests.support.data.imports import ACCEPTING
 from tests.support.data.mask_pictures import POINTER, make_picture, save, start_source
 
 
@@ -22,7 +23,7 @@ def read_faults(path: Path | None) -> set[tuple[str, str]]:
 
 
 def check_faults(data: Path, expected: set[tuple[str, str]]) -> None:
-    starter = write_starter_scenario(str(data.parent / "new"), data=data)
+    starter = write_starter_scenario(str(data.parent / "new"), data, ACCEPTING)
     assert read_faults(starter.fault_list) == expected
     catalogue = list_whole_study(load_scenario(starter.path).data.source, {}, 0)
     assert read_faults(catalogue.fault_list) == expected

@@ -22,7 +22,7 @@ from p2pftl.scenario.load import load_scenario
 from tests.support.cases import keep_fast, slow
 from tests.support.cli.app import app
 from tests.support.data import layouts
-from tests.support.data.imports import get_detail, import_source
+from tests.support.data.imports import ACCEPTING, get_detail, import_source
 from tests.support.data.layouts import Picture, write_file, write_images, write_lines
 
 DATA = Path("data")
@@ -62,7 +62,7 @@ def write_dirty_and_clean(layout, pictures):
 
 
 def build_starter(data=DATA, **answer):
-    starter = write_starter_scenario("mine", data, ImportOptions(**answer), force=True)
+    starter = write_starter_scenario("mine", data, replace(ACCEPTING, **answer), force=True)
     assert not starter.todo
     return build_federation(load_scenario(starter.path, SMALL))
 
@@ -134,7 +134,7 @@ def test_scenario_that_names_only_a_messy_folder_is_refused_until_it_is_imported
     if layout is not layouts.long_split_names:  # these are plain class folders
         with pytest.raises(DataError, match=r"E335.*p2pftl import"):
             describe(load_scenario(Path("old.yaml")).data.source)
-    invoke("import", "old.yaml")
+    invoke("import", "old.yaml", "--accept=left-out")
     imported = load_scenario(Path("old.yaml")).data.source
     assert describe(imported) == describe(import_source("clean", size=64))
     assert before == {file: file.read_bytes() for file in DATA.rglob("*") if file.is_file()}
@@ -190,7 +190,9 @@ def test_generated_config_reports_mask_files_and_skips_damaged_image():
     layouts.busi(DATA, PICTURES)
     write_file(next(DATA.rglob("*(3).png")), b"cut")
     next(DATA.rglob("*(5).png")).unlink()  # its masks remain
-    assert "72 of 107 files: segmentation masks" in invoke("new", "mine", "--data", "data")
+    assert "72 of 107 files: segmentation masks" in invoke(
+        "new", "mine", "--data", "data", "--task=classification"
+    )
     assert len(build_starter().catalogue.samples) == 34
 
 
@@ -335,7 +337,7 @@ def test_images_with_invalid_yolo_annotations_are_left_out_and_counted(line):
     layouts.darknet(DATA, PICTURES)
     for number in (3, 9, 20):
         write_file(DATA / f"obj/{number}.txt", line)
-    starter = write_starter_scenario("mine", DATA)
+    starter = write_starter_scenario("mine", DATA, ACCEPTING)
     assert starter.found.startswith("33 images")
     assert get_detail(starter, "left out").startswith("3 of 36 files")
 

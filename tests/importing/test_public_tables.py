@@ -95,7 +95,7 @@ def test_bids_table_labels_each_session_of_its_participants(tmp_path):
 def test_class_folders_win_over_the_masks_of_a_few_volumes(tmp_path, task, use):
     for k in range(8):
         hu, labels = make_volume(k)
-        write_volume(tmp_path / f"studies/CT-{k % 2}/study_{k}.nii.gz", hu)
+        write_volume(tmp_path / f"studies/{('ill', 'well')[k % 2]}/study_{k}.nii.gz", hu)
         if k < 3:
             write_volume(tmp_path / f"masks/study_{k}_mask.nii.gz", np.uint8(labels))
     assert import_folder(tmp_path, ImportOptions(task)).use == use

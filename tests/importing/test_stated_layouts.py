@@ -19,7 +19,7 @@ from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.load import load_scenario
 from tests.support.cases import slow, sweep
 from tests.support.data.ct_volume import make_volume, write_nifti, write_series
-from tests.support.data.imports import get_detail, read_rows
+from tests.support.data.imports import get_detail
 from tests.support.data.layouts import make_noise, write_file
 from tests.support.data.mask_pictures import COUNT, make_picture, save, write_pictures
 
@@ -162,6 +162,7 @@ def test_named_table_decides_the_format_of_a_mixed_folder(tmp_path, column, use)
     )
     data = import_folder(tmp_path, options)
     assert (data.use, {Path(row["file"]).parts[0] for row in data.rows}) == (use, {f"{column}s"})
+    assert not data.losses
 
 
 def test_similar_slices_of_stated_patients_are_reported_and_merge_nobody(tmp_path):
@@ -184,54 +185,6 @@ def test_template_that_divides_a_dicom_patient_is_refused(tmp_path):
         write_series(tmp_path / f"{'ab'[k % 2]}/visit{k}", make_volume(k)[0][:2], f"id{k // 2}")
     with pytest.raises(DataError, match="E306"):
         import_folder(tmp_path, ImportOptions(files="{label}/{patient}"))
-
-
-def test_table_copies_usable_columns_but_no_names_birth_dates_or_ids(tmp_path):
-    lines = ["file,label,patient,age,sex,Patient Name,birth_date,insurance,comment,lname,bday"]
-    for k in range(12):
-        write_file(tmp_path / f"data/{k}.png", make_noise(k))
-        cells = (
-            f"{40 + k},{'fm'[k % 2]},Smith,1960-01-01,{10**8 + k},wife of Jones {k},Doe,1.2.1960"
-        )
-        lines.append(f"{k}.png,{k % 2},p{k},{cells}")
-    write_file(tmp_path / "data/labels.csv", "\n".join(lines))
-    table = write_starter_scenario(str(tmp_path / "s"), tmp_path / "data").table
-    filled = [name for name, cell in read_rows(table)[0].items() if cell]
-    assert filled == ["file", "label", "patient", "age", "sex"]
-
-
-@pytest.mark.quick_cases(3)
-@pytest.mark.parametrize(
-    ("cells", "is_copied"),
-    [
-        (["Jane Doe", "Émile van Dyck", "Li Wei"], False),
-        (["DOE, J.", "ROE, R."], False),
-        (["doe^jane", "roe^richard"], False),
-        ([f"{letter}ansen" for letter in "bcdfgh"], False),
-        (["never smoked", "Former smoker", "current"], True),
-        (["SIEMENS", "GE MEDICAL SYSTEMS", "Canon Medical"], True),
-    ],
-)
-def test_repeated_text_under_an_unknown_title_is_not_copied_if_it_may_be_names(
-    tmp_path, cells, is_copied
-):
-    lines = ["file;label;wer"]
-    for k in range(36):
-        write_file(tmp_path / f"data/{k}.png", make_noise(k))
-        lines.append(f"{k}.png;{k % 2};{cells[k // 3 % len(cells)]}")
-    write_file(tmp_path / "data/labels.csv", "\n".join(lines))
-    table = write_starter_scenario(str(tmp_path / "s"), tmp_path / "data").table
-    assert ("wer" in read_rows(table)[0]) == is_copied
-
-
-def test_text_that_several_stated_patients_share_is_copied_even_if_it_looks_like_names(tmp_path):
-    lines = ["file,label,patient,tumour"]
-    for k in range(24):
-        write_file(tmp_path / f"data/{k}.png", make_noise(k))
-        lines.append(f"{k}.png,{k // 2 % 2},p{k // 2},Stage {'I' * (1 + k // 2 % 3)}")
-    write_file(tmp_path / "data/labels.csv", "\n".join(lines))
-    table = write_starter_scenario(str(tmp_path / "s"), tmp_path / "data").table
-    assert read_rows(table)[0]["tumour"] == "Stage I"
 
 
 def test_ids_that_restart_in_each_class_are_noted_until_the_user_divides_them(tmp_path):
@@ -282,15 +235,6 @@ def test_file_names_that_repeat_at_each_site_are_told_apart_by_the_column_of_sit
         ("Nord/0.png", "0"),
         ("Sued/0.png", "1"),
     ]
-
-
-def test_masks_counted_from_zero_beside_images_counted_from_one_are_asked_about(tmp_path):
-    for k in range(COUNT):
-        picture, mask = make_picture(k)
-        save(tmp_path / f"images/img_{k + 1}.png", picture)
-        save(tmp_path / f"masks/mask_{k}.png", 255 * (mask > 0).astype(np.uint8))
-    with pytest.raises(DataError, match=r"E335.*from 0"):
-        import_folder(tmp_path, ImportOptions())
 
 
 def test_masks_in_gif_files_are_paired_and_read(tmp_path):

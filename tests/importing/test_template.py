@@ -12,6 +12,7 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from p2pftl.core.errors import DataError, UsageError
+from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.starter.template import write_starter_scenario
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
@@ -24,12 +25,13 @@ from tests.support.data.ct_volume import (
     write_rtstruct,
     write_series,
 )
-from tests.support.data.imports import get_detail, read_rows, write_rows
+from tests.support.data.imports import ACCEPTING, get_detail, read_rows, write_rows
 from tests.support.hub import require_hub_model
 from tests.support.scenario.alternatives import FINE_TUNING, FROM_SCRATCH, take_alternative
 
 DATA = Path("NAME: $1 #größe")
 CLASSES = ("clear", "spot")
+NO_OPTIONS = ImportOptions()
 BACKBONE = "timm/resnet18.a1_in1k"
 
 
@@ -77,9 +79,9 @@ def load_without_download(path):
     return load_scenario(path)
 
 
-def plan_starter(data=DATA):
+def plan_starter(data=DATA, options=NO_OPTIONS):
     """Write and plan the starter, and return its data source, catalogue and number of twins."""
-    starter = write_starter_scenario("scenarios/mine", data=data)
+    starter = write_starter_scenario("scenarios/mine", data, options)
     assert not starter.todo
     assert SECRET not in starter.found + str(starter.details) + starter.path.read_text()
     scenario = load_without_download(starter.path)
@@ -161,7 +163,7 @@ def test_starter_skips_damaged_rtstruct_without_declaring_structures_complete(ke
         write_rtstruct(DATA / f"{number}/rs.dcm", series, mask, ["liver", "tumour"])
     damaged = DATA / "0/rs.dcm"
     damaged.write_bytes(damaged.read_bytes()[:kept_bytes])
-    source, catalogue, _ = plan_starter()
+    source, catalogue, _ = plan_starter(options=ACCEPTING)
     assert (count_patients(catalogue), catalogue.classes) == (7, ("liver", "tumour"))
     assert not source.complete
 
@@ -196,7 +198,7 @@ def test_starter_scenario_reports_coverage_of_partial_label_csv():
     write_pictures("{}/{}.png")
     lines = [f"{name}/{k}.png,{name}" for name in CLASSES for k in range(5)]
     (DATA / "some.csv").write_text("\n".join(["file,label", *lines]))
-    starter = write_starter_scenario("mine", data=DATA)
+    starter = write_starter_scenario("mine", DATA, ACCEPTING)
     assert starter.found.startswith("10 images")
     assert get_detail(starter, "left out").startswith("6 of 16 files")
     assert "without stated patients" in starter.found
@@ -524,7 +526,7 @@ def test_starter_scenario_creates_twins_from_site_column_of_label_csv(columns, s
     cells = [cell for cell, size in sizes.items() for _ in range(size)]
     lines = [f"{CLASSES[k % 2]}{k // 2}.png,{k % 2},p{k},{cell}" for k, cell in enumerate(cells)]
     (DATA / "labels.csv").write_text("\n".join([f"file,label,patient,{columns}", *lines]))
-    starter = write_starter_scenario("scenarios/mine", data=DATA)
+    starter = write_starter_scenario("scenarios/mine", DATA, ACCEPTING)
     assert SECRET not in str(starter.details) + starter.path.read_text()
     shards = compile_plan(load_without_download(starter.path)).shards
     found = {name: len(s.train + s.validation + s.own_test) for name, s in shards.items()}

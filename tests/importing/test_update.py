@@ -60,7 +60,7 @@ def list_samples(name="s.yaml"):
 def test_run_reports_new_files_until_they_are_imported(image, label, content):
     write(image)
     write(label, content=content)
-    invoke("new", "s", "--data", "data")
+    invoke("new", "s", "--data", "data", "--accept=left-out")
     assert NEW_FILES not in str(list_samples().notes)
     write(image, [12])
     write(label, [12], content)
@@ -134,7 +134,7 @@ def test_options_of_a_later_import_change_the_table():
 def test_later_import_for_another_task_is_refused():
     write("{c}/p{p}_{z}.png")
     write("{c}/p{p}_{z}_mask.png", content=MASK)
-    invoke("new", "s", "--data", "data")
+    invoke("new", "s", "--data", "data", "--task=classification")
     before = Path("s.csv").read_text()
     assert CliRunner().invoke(app, ["import", "s.yaml", "--task", "segmentation"]).exit_code == 2
     assert Path("s.csv").read_text() == before

@@ -116,7 +116,9 @@ class VolumeBoxes(VolumeSource):
         notes = finder.notes
         table = read_table(self.manifest, allow_ragged=True, checks_numbers=False)
         table.require_columns(("file", "lesions"), "file,lesions")
-        manifest = parse_manifest(table, self.path, (), allow_ids=False, has_labels=False, notes=notes)
+        manifest = parse_manifest(
+            table, self.path, (), allow_ids=False, has_labels=False, notes=notes
+        )
         notes.findings += manifest.findings
         cells = {f"{table.name}:{number}": row["lesions"] for number, row in table.lines}
         finder.index_files((row.file, row.where) for row in manifest.rows)

@@ -58,7 +58,13 @@ from p2pftl.data.volumes.regions import (
     split_label_map,
 )
 from p2pftl.data.volumes.structures import FoundStructures
-from p2pftl.data.volumes.undrawn import (SKIPPED, UNDRAWN, fills_slices, find_skipped_slices, find_skipping_axis)
+from p2pftl.data.volumes.undrawn import (
+    SKIPPED,
+    UNDRAWN,
+    fills_slices,
+    find_skipped_slices,
+    find_skipping_axis,
+)
 from p2pftl.data.volumes.volume_finder import MASK_KINDS, VOLUME_FILE, VolumeFinder
 from p2pftl.data.volumes.volume_reader import (
     VolumeDecoder,
@@ -99,7 +105,9 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
             fix="provide one DICOM series (data.series chooses among several), or a file"
             " ct.nii.gz or image.nii.gz",
         )
-    masks = {p: kind for p, kind in masks.items() if kind.name in MASK_KINDS and p != volumes[0].file}
+    masks = {
+        p: kind for p, kind in masks.items() if kind.name in MASK_KINDS and p != volumes[0].file
+    }
     own = select_masks_of_series(masks, {images[path].series for path in volumes[0].paths})
     finder.notes.reasons["files"] += [_OTHER_SERIES] * (len(masks) - len(own))
     mask_files = {path: kind.name for path, kind in own.items()}
@@ -330,7 +338,9 @@ class CaseReader(VolumeDecoder[CaseMetadata]):
             if value == found.undrawn_value:
                 found.undrawn = join_regions([found.undrawn, region])
                 continue
-            found.count_outcome(VoxelOutcome.FILLED, [str(value)], fills_slices(region, found.shape))
+            found.count_outcome(
+                VoxelOutcome.FILLED, [str(value)], fills_slices(region, found.shape)
+            )
             if by_file:
                 structures = by_file if value > 0 else []
             elif value in names and not found.mask_values:
@@ -438,7 +448,9 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
             k: known[name] for k, name in enumerate(self.reader.patterns, 1) if name in known
         }
         facts = decoded.facts
-        return OriginalMasks(regions, facts.volume.geometry, facts.grid, _get_undrawn_region(decoded))
+        return OriginalMasks(
+            regions, facts.volume.geometry, facts.grid, _get_undrawn_region(decoded)
+        )
 
 
 def get_regions(decoded: DecodedItem[CaseMetadata]) -> dict[str, Region]:

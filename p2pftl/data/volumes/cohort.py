@@ -125,7 +125,9 @@ class VolumeCohort:
         """Return the number of voxels of each label in one mask, [1 + structures, D]."""
         if row not in self._voxel_counts:
             labels = len(self.structures) + 1
-            counts = [np.bincount(image.ravel(), minlength=labels)[:labels] for image in self.masks[row]]
+            counts = [
+                np.bincount(image.ravel(), minlength=labels)[:labels] for image in self.masks[row]
+            ]
             self._voxel_counts[row] = np.transpose(counts)
         return self._voxel_counts[row]
 

@@ -4,6 +4,7 @@ A table's column `undrawn` names them: by their value in the masks, as nnU-Net's
 does, or as the slices that the masks skip.
 """
 
+import math
 from collections.abc import Collection
 
 import numpy as np
@@ -31,11 +32,16 @@ def parse_undrawn(cell: str, where: str) -> str:
 
 
 def fills_slices(region: Region, shape: Shape) -> bool:
-    """Return whether a region fills a whole slice of a volume, as no anatomical structure does."""
+    """Return whether a region fills some slices of a volume, as no anatomical structure does."""
     sides = measure_box(region.box)
-    return min(shape) > 1 and any(
-        all(sides[axis] == shape[axis] for axis in plane) and region.to_mask().all(plane).any()
-        for plane in ((1, 2), (0, 2), (0, 1))
+    is_part = region.size < math.prod(shape)
+    return (
+        is_part
+        and min(shape) > 1
+        and any(
+            all(sides[axis] == shape[axis] for axis in plane) and region.to_mask().all(plane).any()
+            for plane in ((1, 2), (0, 2), (0, 1))
+        )
     )
 
 
@@ -54,7 +60,9 @@ def find_skipping_axis(regions: Collection[Region], geometry: Geometry) -> int |
         width = np.sqrt(shown.sum((1, 2)).max() * np.delete(spacing, axis).prod())
         after_gap = np.diff(np.flatnonzero(planes.any((1, 2)))) > 1
         continues = (shown[1:] & shown[:-1]).any((1, 2))
-        if (after_gap & continues).any() or (len(planes) == 1 and width > MIN_WIDTH * spacing[axis]):
+        if (after_gap & continues).any() or (
+            len(planes) == 1 and width > MIN_WIDTH * spacing[axis]
+        ):
             return axis
     return None
 

@@ -25,10 +25,10 @@ from p2pftl.data.cohort import (
 from p2pftl.data.columns import Columns
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
-from p2pftl.data.sources.volume_boxes import VolumeBoxes
 from p2pftl.data.sources.copy_groups import merge_near_copies
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.npz import Npz
+from p2pftl.data.sources.volume_boxes import VolumeBoxes
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.data.volumes.mask_style import list_label_values

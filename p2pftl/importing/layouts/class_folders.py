@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pftl.data.class_names import simplify_spelling
+from p2pftl.data.column_aliases import is_alias
 from p2pftl.data.grouping import collect_values
 from p2pftl.data.path_names import (
     SITE_WORD,
@@ -22,7 +23,7 @@ MAX_CLASSES = 20  # more folders than this may be patients
 FEW_CLASSES = 4  # more folders than this may be patients, unless most are large
 LARGE_CLASS = 500  # number of files from which a folder counts as large
 _NUMBERED_PATIENT = re.compile(r"(?i)(p|pat|patient|case|subject|sub|id)[ _-]*\d+")
-_NUMBERED_BATCH = re.compile(r"(?i)(.*[ _-])?(part|batch|fold)[ _-]*\d+")
+NUMBERED_FOLDERS = "the folders differ only in a number: are they classes?"
 
 
 @dataclass(frozen=True)
@@ -147,10 +148,12 @@ def _ask_about_levels(paths: Collection[FolderNames], level: int) -> str:
 def _ask_about_classes(labels: Collection[FolderLabel]) -> str:
     """Return a question for the user if the class folders look like sites, batches or patients."""
     names = {one.label for one in labels}
-    if any(
-        find_matching_word(name, SITE_WORD) or _NUMBERED_BATCH.fullmatch(name) for name in names
-    ):
-        return "some folders are named like sites or batches: are they classes?"
+    if any(find_matching_word(name, SITE_WORD) for name in names):
+        return "some folders are named like sites: are they classes?"
+    spellings = {re.sub(r"[\W_]", "", name.lower()) for name in names}
+    words = Counter(re.sub(r"\d", "", name) for name in spellings if re.search(r"\d", name))
+    if any(word and count > 1 and not is_alias(word, "label") for word, count in words.items()):
+        return NUMBERED_FOLDERS
     if any(name.lower().endswith("masks") for name in names):
         return "some folders are named like masks, but hold other pictures: are they classes?"
     splits = {one.split for one in labels}

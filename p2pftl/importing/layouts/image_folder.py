@@ -19,8 +19,10 @@ from p2pftl.importing.layouts.names import list_distinctive_words, map_names_to_
 
 COMPARED_COPIES = 20  # files that are compared to confirm a second copy of the data set
 MASK = SkipReason(codes.INVALID_LABEL, "left out: segmentation masks")
+REJECTED = SkipReason(codes.INVALID_LABEL, "left out: masks of structures that are not chosen")
+UNLABELLED_TEST = SkipReason(codes.MISSING_MASK, "left out: test images without labels")
 _NOT_STATED = SkipReason(codes.INVALID_LABEL, "left out: they do not match --files")
-_NESTED_COPY = SkipReason(
+NESTED_COPY = SkipReason(
     codes.DUPLICATE_IMAGE, "left out: a second copy of the data set in a subfolder"
 )
 
@@ -157,7 +159,7 @@ def list_image_folder(
     if stated is None and (
         copy := _find_nested_copy(images, count_wrapper_folders(images.values()))
     ):
-        left_out = {file: _NESTED_COPY for file in images if file.is_relative_to(copy)}
+        left_out = {file: NESTED_COPY for file in images if file.is_relative_to(copy)}
         files = [file for file in files if not file.is_relative_to(copy)]
     opened = [file for file in images if is_image(file) or is_volume_file(file)]
     found = find_masks([file for file in opened if file not in left_out], classes)

@@ -15,18 +15,20 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cells import normalize_id
 from p2pftl.data.column_aliases import SPLIT_NAMES, is_alias
+from p2pftl.data.column_types import ColumnType
 from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import WarningCollector, summarize_skip_reasons
 from p2pftl.data.grouping import group_by, sample_evenly
 from p2pftl.data.manifest import find_id_column
 from p2pftl.data.path_names import MASK_WORD, find_matching_word, normalise_path
 from p2pftl.data.plain_layouts import list_tables
-from p2pftl.data.table_joins import join_files
-from p2pftl.data.tables import Table, copy_columns, read_table
+from p2pftl.data.tables import Table, copy_columns, list_cells, read_table
 from p2pftl.importing.columns import find_column, make_column_question
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell
 from p2pftl.importing.layouts.image_folder import MASK, ImageFolder
 from p2pftl.importing.layouts.names import name_table
+from p2pftl.importing.layouts.numbering import check_line_numbers
+from p2pftl.importing.layouts.table_joins import join_files
 from p2pftl.importing.options import ImportOptions
 
 SAMPLED_LINES = 200
@@ -215,6 +217,7 @@ class TableReader:
             id_column=first.id_column,
             stated=stated,
             tables=[one.path for one in tables],
+            column_types=_join_column_types([one.table for one in tables]),
             notes=[*ragged, *dict.fromkeys(note for one in tables for note in one.table.findings)],
         )
 
@@ -225,8 +228,14 @@ class TableReader:
         file = given.get("file") or self._find_file_column(table, id_column if id_field else None)
         near = Path(table.name).parent
         names_files = file and any(self._find_files(one[file], near) for _, one in table.lines)
+        shifts = self.options.shifts
+        if file and names_files and table.has_numbers(file):
+            names_files = not any(shifts)  # the numbers are then the fields of --files
+            if not shifts:
+                stems = [image.name for image in self.folder.images]
+                check_line_numbers(list_cells(table, file), stems, file, table.header_place)
         if not (names_files or id_field) and (
-            joined := join_files(table, self.file_keys, given.values())
+            joined := join_files(table, self.file_keys, given.values(), checks_numbers=not shifts)
         ):
             table = joined
             file = "file"
@@ -335,6 +344,12 @@ class TableReader:
         for folder in folders.union(*(folder.parents for folder in folders)) & self._places:
             by_name[normalize_id(folder.name)].append(folder)
         return dict(by_name)
+
+
+def _join_column_types(tables: Sequence[Table]) -> dict[str, ColumnType]:
+    """Return the type of each column, and of several tables one with a doubt, if there is one."""
+    pairs = (pair for table in tables for pair in table.types.items())
+    return dict(sorted(pairs, key=lambda pair: bool(pair[1].doubt)))
 
 
 def _names_masks(column: str) -> bool:

@@ -112,8 +112,8 @@ def _import_other_labels(
         return import_labels(reader, use, [*map(_use_remaining_column, tables)], None)
     if by_folder:
         fix = (
-            "state the paths by --files, as in '{label}/{id}.png', '{site}/{label}/{id}.png' or"
-            " '{patient}/{label}/{id}.png', or add labels.csv with the columns file,label"
+            "state the paths by --files with {label}, {site} and {patient}, or add labels.csv with"
+            " the columns file,label"
         )
         raise DataError(codes.AMBIGUOUS_LAYOUT, by_folder.question, where=str(folder.root), fix=fix)
     # A DICOM series has one label, unless the user lists its files.
@@ -186,12 +186,13 @@ def _use_remaining_column(matched: MatchedTable) -> MatchedTable:
         raise error
     table = copy_columns(matched.table, {"label": column})
     named = replace(matched, table=table, sources={**matched.sources, "label": column})
-    if not _could_be_classes(cells := list_cells(matched.table, column)):
+    if not could_be_classes(cells := list_cells(matched.table, column)):
         raise _make_regression_question(named, len({*cells}))
     return named
 
 
-def _could_be_classes(cells: Sequence[str]) -> bool:
+def could_be_classes(cells: Sequence[str]) -> bool:
+    """Return whether the cells of a column have a few values, which recur."""
     return 1 < len({*cells} - {""}) <= min(MAX_CLASSES, len(cells) / 2)
 
 
@@ -218,7 +219,7 @@ def _list_rivals_of_folders(
         for name in matched.other_columns
         if (is_repeated or len(matched.other_columns) == 1)
         and len(pairs[name]) > len(dict(pairs[name]))
-        and _could_be_classes(list_cells(matched.table, name))
+        and could_be_classes(list_cells(matched.table, name))
     ]
 
 
@@ -237,7 +238,7 @@ def _import_class_folders(
 
 
 def _make_table_question(problem: str, reader: TableReader) -> DataError:
-    fix = "answer by --labels FILE, --label-column NAME, or a template: --files '{label}/{id}.png'"
+    fix = "answer by --labels FILE, --label-column NAME, or --files with {label}"
     where = str(reader.folder.root)
     return DataError(codes.AMBIGUOUS_LAYOUT, f"{problem}: which is right?", where=where, fix=fix)
 

@@ -36,7 +36,6 @@ MARGIN = 3  # grey levels by which JPEG changes a flat region
 RIPPLE = 16  # grey levels by which JPEG changes the surroundings of an edge
 MAX_LABELS = 32
 _VARIABLE = "#"
-_ZERO = re.compile(r"(?<!\d)0+\D*$")
 _TOKEN = re.compile(r"[^\W_]*?(?:\d+[^\W\d_]+){2}\d[^\W_]*|[^\W\d_]+|\d+|/")  # a hash is one token
 
 _Key = tuple[str, ...]
@@ -55,12 +54,6 @@ class FoundMasks:
     images: dict[Path, list[Path]] = field(default_factory=dict)
     masks: Set[Path] = frozenset()
     doubtful: Set[Path] = frozenset()
-
-    @property
-    def are_counted_from_zero(self) -> bool:
-        """Whether a mask number 0 has no image, and an image no mask, as after a shift by one."""
-        unpaired = self.masks - {mask for own in self.images.values() for mask in own}
-        return any(_ZERO.search(mask.name) for mask in unpaired) and not all(self.images.values())
 
 
 class _Parsed(NamedTuple):

@@ -61,6 +61,19 @@ def map_names_to_splits(names: Iterable[str], *, compare_names: bool = True) -> 
     return found
 
 
+def make_pattern_of_file(path: Path, root: Path) -> Path:
+    """Return a pattern with * that fits only this file, and shows little of its name."""
+    pattern = root
+    place = root
+    for name in path.relative_to(root).parts:
+        stem, suffix = os.path.splitext(name)
+        ends = (end for k in range(1, len(stem)) for end in (f"{stem[:k]}*", f"*{stem[-k:]}"))
+        forms = (name_table(Path(name)), *(end + suffix for end in ends))
+        pattern /= next((one for one in forms if [*place.glob(one)] == [place / name]), name)
+        place /= name
+    return pattern
+
+
 def name_table(path: Path) -> str:
     """Return a table's file name with * for all but general words, which identify no patient."""
     words = [

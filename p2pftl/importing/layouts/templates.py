@@ -2,7 +2,8 @@
 
 A template matches a whole path below the data folder. A field or `*` matches text within one name,
 and `**/` any number of folders. A field that occurs twice has one value. `{id,[0-9]+}` restricts a
-field by a regular expression. `{id2}`, `{id3}` and so on are further ids.
+field by a regular expression. `{id2}`, `{id3}` and so on are further ids. `{id-1}` matches a
+number that is one lower than the id.
 """
 
 import re
@@ -21,7 +22,8 @@ COLUMN_FIELDS = ("label", "patient", "site", "split")
 
 _EXACT_FIELDS = ("label", "patient", "site")  # a split is the word train, val or test in its match
 _PART = re.compile(r"(\{(?:[^{}]|\{[\d,]+\})*\}|\*\*/|\*)")
-_FIELD = re.compile(rf"\{{(id\d*|{'|'.join(COLUMN_FIELDS)})(?:,(.+))?\}}")
+_FIELD = re.compile(rf"\{{(id\d*|{'|'.join(COLUMN_FIELDS)})([+-]\d+)?(?:,(.+))?\}}")
+_LAST_NUMBER = re.compile(r"[0-9]{1,18}(?=\D*$)")
 
 
 def match_paths(
@@ -40,6 +42,8 @@ def match_paths(
     longest = _compile(restricted, "", option)
     shortest = _compile(restricted, "?", option)
     with_any_split = _compile(template, "", option)
+    parts = filter(None, map(_FIELD.fullmatch, _PART.split(template)))
+    shifts = {field[1]: int(field[2]) for field in parts if field[2] and int(field[2])}
     matched = {}
     for path in paths:
         text = path.relative_to(root).as_posix()
@@ -59,7 +63,7 @@ def match_paths(
             problem = "in some paths, {split} matches a name that is not train, val or test"
             fix = "write * in its place, or restrict it, as in {split,train|test}"
             raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=option, fix=fix)
-        matched[path] = fields
+        matched[path] = fields | {name: _shift(fields[name], -n) for name, n in shifts.items()}
     return matched
 
 
@@ -74,10 +78,10 @@ def pair_by_fields(
         DataError: E335 if these fields do not tell the files apart, or pair none
     """
     shared = sorted(next(iter(files.values())).keys() & next(iter(masks.values())).keys())
-    owners = group_by(files, lambda file: tuple(normalize_id(files[file][key]) for key in shared))
+    owners = group_by(files, lambda file: tuple(_strip_zeros(files[file][key]) for key in shared))
     pairs: dict[Path, list[Path]] = {file: [] for file in files}
     for mask, fields in masks.items():
-        found = owners.get(tuple(normalize_id(fields[key]) for key in shared), [])
+        found = owners.get(tuple(_strip_zeros(fields[key]) for key in shared), [])
         if found[1:]:
             problem = (
                 f"a mask fits {len(found):,} files, which agree in the fields of both templates"
@@ -93,6 +97,14 @@ def pair_by_fields(
     return pairs
 
 
+def _shift(text: str, step: int) -> str:
+    return _LAST_NUMBER.sub(lambda number: str(int(number[0]) + step), text)
+
+
+def _strip_zeros(text: str) -> str:
+    return re.sub(r"(?<![0-9])0+(?=[0-9])", "", normalize_id(text))
+
+
 def _compile(template: str, laziness: str, option: str) -> re.Pattern[str]:
     """Translate a template into a regular expression. `laziness` is "?" for the shortest match."""
     wildcards = {"*": f"[^/]*{laziness}", "**/": f"(?:[^/]+/)*{laziness}"}
@@ -102,7 +114,7 @@ def _compile(template: str, laziness: str, option: str) -> re.Pattern[str]:
         if field and f"(?P<{field[1]}>" in expression:
             expression += f"(?P={field[1]})"
         elif field:
-            expression += f"(?P<{field[1]}>{field[2] or '[^/]+' + laziness})"
+            expression += f"(?P<{field[1]}>{field[3] or '[^/]+' + laziness})"
         elif {"{", "}"} & {*part}:
             problem = f"the template has an unknown field or a stray brace in {part}"
             fix = "use {id}, {label}, {patient}, {site} and {split}, or * for any other text"

@@ -2,7 +2,6 @@
 
 import math
 import re
-from collections.abc import Iterable, Sequence
 
 from p2pftl.data.cells import (
     parse_numbers,
@@ -10,7 +9,7 @@ from p2pftl.data.cells import (
 from p2pftl.data.column_aliases import is_alias
 from p2pftl.data.columns import MAX_LEVELS
 from p2pftl.data.manifest import is_reserved_column
-from p2pftl.importing.imported_data import Row
+from p2pftl.importing.imported_data import ImportedData
 
 MAX_SUBGROUPS = 8
 # Only these columns are suggested as covariates. Others, such as a radiologist's score, may leak
@@ -18,11 +17,15 @@ MAX_SUBGROUPS = 8
 _CLINICAL = re.compile(r"(^|_)(age|diameter|size|volume|weight|bmi|years)(_|$)")
 
 
-def suggest_columns(rows: Sequence[Row], targets: Iterable[str]) -> tuple[str, str]:
+def suggest_columns(data: ImportedData) -> tuple[str, str]:
     """Return commented-out YAML that suggests `model.covariates` and `evaluate.subgroups`.
 
     The lines contain column names and rounded ranges, but no patient's values.
     """
+    rows = data.rows
+    if not rows or data.use == "volumes" or data.use.endswith("boxes"):
+        return "", ""
+    targets = data.keys.get("targets", ())
     ranges = []
     subgroups = list[str]()
     for name in rows[0]:
@@ -41,9 +44,9 @@ def suggest_columns(rows: Sequence[Row], targets: Iterable[str]) -> tuple[str, s
             subgroups.append(name)
     covariates = ", ".join(ranges) or "COLUMN: {range: [0, 100]}"
     lines = (
-        f"  # covariates: {{{covariates}}}    # columns as further inputs of the head\n",
+        f"  # covariates: {{{covariates}}}    # inputs of the head; then run p2pftl import\n",
         f"# evaluate: {{subgroups: [{', '.join(subgroups[:MAX_SUBGROUPS])}]}}"
-        "    # report the results by these columns\n",
+        "    # results by these columns; then run p2pftl import\n",
     )
     return lines if subgroups else ("", "")
 

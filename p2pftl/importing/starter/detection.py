@@ -22,6 +22,7 @@ MIN_DETECTOR_SIZE = 96  # pixels; images are not downscaled further, even for la
 MIN_CROPS = 800
 MIN_WHOLE_IMAGES = 400
 FULL_BATCH_IMAGES = 400  # a detector with fewer images gets smaller batches
+SLICES_PER_LESION = 3  # typical of a lung nodule
 MIN_ROUNDS = 8
 MAX_ROUNDS = 20
 WHOLE_IMAGES_PER_TWIN = 3000  # training inputs of a typical twin in a run, for large findings
@@ -72,11 +73,17 @@ def choose_classes_and_size(data: ImportedData, given: Sequence[str]) -> Importe
 def choose_schedule(data: ImportedData, origins: Sequence[Sample]) -> DetectorSchedule:
     """Choose the length of a detector's training from the number of images and the box sizes."""
     images = len(origins)
-    if not data.boxes:  # in whole scans, training draws about one empty slice for each with a box
+    # In whole scans, training draws about one empty slice for each with a box.
+    if data.use == "volume_boxes":
+        lesions = sum(len(row["lesions"].split(";")) for row in data.rows if row["lesions"])
+        images = 2 * SLICES_PER_LESION * lesions or 1
+    elif not data.boxes:
         images = 2 * len(read_slice_annotations(str(data.keys["boxes"]), str(data.path))) or 1
     sizes = Counter((one.site, one.scanner) for one in origins)
     # The mean model advances about as far as a typical twin, not as far as all of them together.
-    typical = sum(n * n for n in sizes.values()) / images if len(sizes) > 1 else images / MAX_TWINS
+    typical = images / MAX_TWINS
+    if len(sizes) > 1:
+        typical = sum(n * n for n in sizes.values()) * images / len(origins) ** 2
     batch = 12 if images >= FULL_BATCH_IMAGES else 4
     classes = data.keys.get("classes", ())
     sides = [own for name, own in _measure_boxes(data).items() if name in classes]

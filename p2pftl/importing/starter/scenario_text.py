@@ -15,7 +15,6 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.importing.case_files import list_source_keys
 from p2pftl.importing.imported_data import ImportedData
-from p2pftl.importing.starter.column_hints import suggest_columns
 from p2pftl.importing.starter.detection import DetectorSchedule, choose_schedule
 from p2pftl.importing.starter.segmentation import Choice
 from p2pftl.importing.starter.sites import SiteTwins, count_random_twins, list_origins
@@ -44,6 +43,7 @@ _COMMENTS = {
 }
 _SIZES: dict[str, dict[str, object]] = {
     "labelled_volumes": {"spacing": [6, 3, 3], "size": 128},
+    "volume_boxes": {"size": 256},
 }
 _BLOCK_HINT = """\
   # Images are split individually. If patients have several, scores are far too high without:
@@ -58,7 +58,7 @@ model:
 """
 _VOLUME_SIZE = "  size: 128    # slices are not enlarged; the head gets their mean and maximum\n"
 _WINDOWS = "  windows: [lung, soft_tissue, bone]    # CT windows as the three colour channels\n"
-_DETECTION_SOURCES = ("coco_boxes", "dicom_boxes")
+DETECTION_SOURCES = ("coco_boxes", "dicom_boxes", "volume_boxes")
 
 
 @dataclass(frozen=True)
@@ -70,6 +70,7 @@ class Study:
         has_patients: whether the patient of each case is known
         is_regression: whether the targets are measured values, and not labels
         derived: the settings that follow from the masks of a segmentation
+        column_hints: the result of `suggest_columns`
     """
 
     name: str
@@ -79,10 +80,11 @@ class Study:
     has_patients: bool = True
     is_regression: bool = False
     derived: Mapping[str, Choice] = field(default_factory=dict)
+    column_hints: tuple[str, str] = ("", "")
 
     @property
     def method(self) -> str:
-        has_no_head = self.data.use in ("volumes", *_DETECTION_SOURCES)
+        has_no_head = self.data.use in ("volumes", *DETECTION_SOURCES)
         return "gossip_exact" if has_no_head else "gossip_lda"
 
     @property
@@ -104,10 +106,8 @@ def format_scenario(study: Study, case_file: Path, folder: Path | None = None) -
     data = study.data
     rounds = Choice(3 if study.method == "gossip_lda" else ROUNDS, _ROUNDS_COMMENT)
     rounds = study.derived.get("rounds", rounds)
-    covariates = subgroups = ""
-    if data.rows and data.use != "volumes" and not data.boxes:
-        covariates, subgroups = suggest_columns(data.rows, data.keys.get("targets", ()))
-    if data.use in _DETECTION_SOURCES:
+    covariates, subgroups = study.column_hints
+    if data.use in DETECTION_SOURCES:
         schedule = choose_schedule(data, list_origins(data))
         rounds = rounds._replace(value=schedule.rounds)
         learning = _render_detector(data, schedule)

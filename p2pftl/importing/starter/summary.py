@@ -1,6 +1,7 @@
 """Show what `p2pftl new` has understood, and refuse a study that cannot be what the user means."""
 
 import re
+import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -44,7 +45,7 @@ def format_headline(data: ImportedData, source: DataSource, catalogue: Catalogue
     patients = f"of {format_count(len({sample.patient for sample in samples}), 'patient')}"
     if catalogue.group != "patient":
         patients = "without stated patients"
-    noun = "slice" if data.use.startswith("dicom") else "image"
+    noun = "slice" if data.use in ("dicom", "dicom_boxes", "volume_boxes") else "image"
     if source.has_volumes:
         noun = "volume"
     return f"{format_count(len(samples), noun)} {labels}, {patients}"
@@ -129,7 +130,7 @@ def describe_omissions(data: ImportedData, notes: Sequence[str] = ()) -> Iterato
         yield "left out", f"{rest.replace(' left out: ', ': ')} ({code})"
     tables = Counter(map(name_table, data.unused_tables))
     if names := [name if n == 1 else f"{n} tables {name}" for name, n in tables.items()]:
-        yield "not used", f"{', '.join(names)}; --labels and --label-column name a CSV table"
+        yield "not used", f"{', '.join(names)}; --labels and --label-column name a table"
     for text in texts:
         if not (_OMISSION.search(text) or NO_PATIENTS_NAMED in text or SPLIT_GROUPS in text):
             code, _, rest = text.partition(" ")
@@ -157,10 +158,8 @@ def make_untested_error(
     kind = "structures" if source.has_masks else "classes"
     problem = f"{len(untested)} of {len(counts)} {kind} never occur in the test set: {found}"
     others = [name for name in counts if name not in untested]
-    example = ",".join(others[:8]) + (",..." if others[8:] else "")
-    fix = (
-        f"name the right ones, as in --classes '{example}', or keep them by --classes {ALL_CLASSES}"
-    )
+    example = shlex.quote(",".join(others))
+    fix = f"name the right ones, as in --classes {example}, or keep them by --classes {ALL_CLASSES}"
     return DataError(codes.AMBIGUOUS_LAYOUT, problem, where="data", fix=fix)
 
 
@@ -171,7 +170,8 @@ def check_structures_are_no_shades(data: ImportedData, catalogue: Catalogue) -> 
     is_smeared = any(VoxelOutcome.SMEARED in note for note in catalogue.notes)
     if is_smeared and are_too_close_for_jpeg(labels):
         problem = f"some masks were compressed: are all of {join_names(labels)} structures?"
-        fix = f"name the right ones, as in --classes 255, or keep them by --classes {ALL_CLASSES}"
+        example = shlex.quote(labels[-1])
+        fix = f"name the right ones, as in --classes {example}, or keep them by --classes all"
         raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where="data", fix=fix)
 
 

@@ -16,15 +16,21 @@ from p2pftl.core.utils.terminal_text import format_count, join_names
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.previews import write_contact_sheet
 from p2pftl.importing.case_files import name_case_file, replace_cases, write_cases, write_text
-from p2pftl.importing.columns import drop_unusable_columns
+from p2pftl.importing.columns import keep_named_columns
 from p2pftl.importing.imported_data import ImportedData
 from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.patients import check_patients_are_clear
-from p2pftl.importing.recognition import import_folder
+from p2pftl.importing.questions import check_notes, import_or_ask
 from p2pftl.importing.starter import summary
+from p2pftl.importing.starter.column_hints import suggest_columns
 from p2pftl.importing.starter.detection import choose_classes_and_size
 from p2pftl.importing.starter.layout_options import describe_layout
-from p2pftl.importing.starter.scenario_text import Study, format_scenario, read_template
+from p2pftl.importing.starter.scenario_text import (
+    DETECTION_SOURCES,
+    Study,
+    format_scenario,
+    read_template,
+)
 from p2pftl.importing.starter.segmentation import derive_settings
 from p2pftl.importing.starter.sites import choose_twins, list_origins
 from p2pftl.importing.starter.volume_window import add_volume_window
@@ -36,7 +42,7 @@ from p2pftl.scenario.shards import divide_among_twins, list_scenario_samples
 MIN_PATIENTS = 6  # two for each twin, and two to test on
 MAX_MINUTES = 100_000  # ten weeks of a CPU core, or about a day of a GPU
 _NO_OPTIONS = ImportOptions()
-_EXTRAS = {"volumes": "segmentation", "coco_boxes": "detection", "dicom_boxes": "detection"}
+_EXTRAS = {"volumes": "segmentation", **dict.fromkeys(DETECTION_SOURCES, "detection")}
 
 
 @dataclass(frozen=True)
@@ -90,7 +96,8 @@ def write_starter_scenario(
     Raises:
         UsageError: E601 if a file exists already or cannot be written, E613 if its name is not
             allowed for a scenario, if the options contradict each other, or for invalid `minutes`
-        DataError: E335 if the result is implausible; the errors of `import_folder` and the source
+        DataError: E335 for an implausible result or an unaccepted loss; the errors of
+            `import_folder` and the source
     """
     path = Path(target if target.endswith((".yaml", ".yml")) else f"{target}.yaml")
     if not NAME_PATTERN.fullmatch(path.stem):
@@ -108,10 +115,11 @@ def write_starter_scenario(
     has_chosen_classes = bool(options.classes)
     keeps_all = options.classes == (summary.ALL_CLASSES,)
     options = replace(options, classes=()) if keeps_all else options
-    imported = import_folder(data, options)
+    imported = import_or_ask(data, options)
     check_patients_are_clear(imported, options)
     layout = (*describe_layout(imported, options),)
-    imported = drop_unusable_columns(imported)
+    hints = suggest_columns(imported)
+    imported = keep_named_columns(imported, options)
     _check_budget(minutes, has_masks=imported.use == "volumes")
     imported = _select_classes(imported, imported.categories if keeps_all else options.classes)
     imported = add_volume_window(imported)
@@ -122,13 +130,13 @@ def write_starter_scenario(
     origins = list_origins(imported)
     patients = len({one.patient for one in origins})
     study = Study(path.stem, imported, choose_twins(origins), patients)
-    study = replace(study, is_regression=options.task == "regression")
+    study = replace(study, is_regression=options.task == "regression", column_hints=hints)
     if todo := _find_todo(imported, case_file):
         found = f"{format_count(len(origins), 'case')} {imported.layout}"
         starter = StarterScenario(path, found, (*summary.describe_omissions(imported),), todo=todo)
     else:
         with tempfile.TemporaryDirectory() as folder:
-            trial = _Trial(Path(folder, path.name), Path(folder, case_file.name))
+            trial = _Trial(Path(folder, path.name), Path(folder, case_file.name), options)
             write_cases(imported, trial.case_file, options)
             try:
                 study, starter = trial.run(study, sheet, has_chosen_classes, minutes)
@@ -158,6 +166,7 @@ class _Trial:
 
     path: Path
     case_file: Path
+    options: ImportOptions
 
     def run(
         self, study: Study, sheet: Path | None, has_chosen_classes: bool, minutes: float | None
@@ -176,6 +185,7 @@ class _Trial:
         scenario = self._load(study)
         source = scenario.data.source
         catalogue = list_scenario_samples(scenario, {})
+        check_notes(data, self.options, catalogue.notes)
         if not has_chosen_classes:
             summary.check_structures_are_no_shades(data, catalogue)
         study = _count_patients(study, catalogue)

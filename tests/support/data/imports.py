@@ -12,6 +12,8 @@ from p2pftl.importing.options import ImportOptions
 from p2pftl.importing.recognition import import_folder
 from p2pftl.importing.starter.template import StarterScenario
 
+ACCEPTING = ImportOptions(accept=("left-out",))
+
 
 def import_source(data: Path | str, options: ImportOptions | None = None, **keys: Any) -> Any:
     """Write the table of a folder beside it, and return a data source with the further `keys`."""

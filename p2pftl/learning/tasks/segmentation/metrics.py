@@ -126,7 +126,9 @@ def compute_dice(true: Mask, predicted: Mask, thicknesses: Sequence[float]) -> f
     return float(2 * common / (first + second))
 
 
-def compute_hd95(true: Mask, predicted: Mask, geometry: Geometry, box: Box, undrawn: Region | None = None) -> float:
+def compute_hd95(
+    true: Mask, predicted: Mask, geometry: Geometry, box: Box, undrawn: Region | None = None
+) -> float:
     """Return the 95th percentile of the distances between the surfaces of two masks, mm.
 
     It is the larger one of both directions, and the diagonal of the volume if a mask is empty.
@@ -189,7 +191,9 @@ def _label_components(mask: Mask, at: Mask) -> tuple[npt.NDArray[np.int64], npt.
     return parts[at].astype(np.int64) - 1, np.bincount(parts[mask], minlength=count + 1)[1:]
 
 
-def _find_surface(mask: Mask, geometry: Geometry, axes: Sequence[int], unknown: Mask | None = None) -> Points:
+def _find_surface(
+    mask: Mask, geometry: Geometry, axes: Sequence[int], unknown: Mask | None = None
+) -> Points:
     """Return the coordinates [k, 3] in mm of the voxels that lack a neighbour along `axes`."""
     core = tuple(slice(1, -1) if axis in axes else slice(None) for axis in range(3))
     inner = mask[core].copy()

@@ -9,10 +9,15 @@ from p2pftl.data.cells import normalize_id
 from p2pftl.data.column_aliases import is_alias
 from p2pftl.data.grouping import group_by
 from p2pftl.data.tables import Table
+from p2pftl.importing.layouts.numbering import check_line_numbers
 
 
 def join_files(
-    table: Table, files: Mapping[str, Mapping[str, str]], stated: Collection[str] = ()
+    table: Table,
+    files: Mapping[str, Mapping[str, str]],
+    stated: Collection[str],
+    *,
+    checks_numbers: bool,
 ) -> Table | None:
     """Repeat each line of a table for the files that have its keys, with a new column `file`.
 
@@ -22,12 +27,13 @@ def join_files(
     Args:
         files: the value of each key, such as {"patient": "7", "id": "12"}, by the path of a file
         stated: the columns that the user has named as keys
+        checks_numbers: whether to ask if the lines and the files are numbered differently
 
     Returns:
         The joined table, or None if no column holds a key, or several lines have the same keys.
 
     Raises:
-        DataError: E335 if several columns could hold one key
+        DataError: E335 if several columns could hold one key, or for shifted numbers
     """
     columns: dict[str, str] = {}
     for key in next(iter(files.values()), {}):
@@ -39,6 +45,9 @@ def join_files(
     keys = [_get_keys(cells, columns.values()) for _, cells in table.lines]
     if not columns or len({*keys}) < len(keys):
         return None
+    if checks_numbers:
+        listed, present = ([*map("/".join, side)] for side in (keys, by_keys))
+        check_line_numbers(listed, present, [*columns.values()][-1], table.header_place)
     lines = tuple(
         (number, cells | {"file": file})
         for (number, cells), own in zip(table.lines, keys, strict=True)
