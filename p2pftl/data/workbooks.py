@@ -2,6 +2,7 @@
 
 import csv
 import io
+from contextlib import suppress
 from datetime import timedelta
 
 from p2pftl.core import codes
@@ -26,15 +27,14 @@ def convert_workbook(content: bytes, name: str) -> str:
     """
     from python_calamine import CalamineError, CalamineWorkbook
 
-    try:
-        with CalamineWorkbook.from_filelike(io.BytesIO(content)) as book:
-            sheets = [
-                book.get_sheet_by_name(one, load_merged_cells=False) for one in book.sheet_names
-            ]
-    except CalamineError:
+    sheets = None
+    # The library's message can quote a cell, so it is not chained to the error.
+    with suppress(CalamineError), CalamineWorkbook.from_filelike(io.BytesIO(content)) as book:
+        sheets = [book.get_sheet_by_name(one, load_merged_cells=False) for one in book.sheet_names]
+    if sheets is None:
         problem = "the workbook is damaged, or protected by a password"
         fix = "save it again, or save the table as CSV UTF-8"
-        raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=fix) from None
+        raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=fix)
     # A sheet with a single row or column holds notes, unless there is no other.
     filled = [sheet for sheet in sheets if sheet.height]
     tables = [sheet for sheet in filled if min(sheet.height, sheet.width) > 1] or filled

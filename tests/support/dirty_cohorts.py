@@ -46,6 +46,7 @@ LAYOUTS = {
     "labelled volumes": "labelled_volumes",
     "dicom volumes": "labelled_volumes",
     "masked volumes": "volumes",
+    "lesions in volumes": "volume_boxes",
     "coco": "coco_boxes",
     "archive": "npz",
 }
@@ -137,6 +138,9 @@ def write_cohort(folder: Path, layout: str, scans: Sequence[Scan]) -> dict[str, 
     if use == "dicom_boxes":
         return {"use": use, "path": str(folder), "boxes": str(table), "size": 64, "broken": "skip"}
     data["manifest"] = str(table)
+    if use == "volume_boxes":
+        del data["classes"]
+        return data | {"size": 64}
     if use == "volumes":
         mask = np.pad(np.ones((8, 8, 4), np.uint8), ((8, 8), (8, 8), (2, 2)))
         nibabel.save(nibabel.Nifti1Image(mask, np.diag([3, 3, 3, 1])), folder / "mask.nii")
@@ -159,6 +163,9 @@ def _list_lines(
                 yield {"file": str(place), "label": place.parent.name, "patient": place.name}
         elif layout == "masked volumes":
             yield {"image": file, "mask": "mask.nii", "patient": scan.patient, "split": scan.split}
+        elif layout == "lesions in volumes":
+            lesions = "-30 -30 9 12" if scan.label == "a" else ""
+            yield {"file": file, "lesions": lesions, "patient": scan.patient, "split": scan.split}
         elif layout == "dicom accessions":
             yield {"AccessionNumber": scan.study, "patient": scan.patient, **cells}
         elif layout in ("dicom headers", "dicom volumes"):

@@ -20,6 +20,7 @@ from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.medmnist import MedMnist
 from p2pftl.data.sources.npz import Npz
+from p2pftl.data.sources.volume_boxes import VolumeBoxes
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.sources.whole_study import list_whole_study
 from tests.support.data import ct_file
@@ -106,6 +107,14 @@ def write_volumes(folder: Path, entries: Entries) -> Volumes:
     return Volumes(table, structures={"liver": "1", "tumour": "2"})
 
 
+def write_volume_boxes(folder: Path, entries: Entries) -> VolumeBoxes:
+    write_labelled_volumes(folder, entries)
+    cells = {"normal": "", "lesion": "8 8 8 6"}
+    lines = (f"{n}.nii,{cells[e.label]},{e.patient},{e.split}" for n, e in entries.items())
+    table = write_lines(folder / "cases.csv", "file,lesions,patient,split", lines)
+    return VolumeBoxes(str(folder), table, size=64)
+
+
 def write_npz(folder: Path, entries: Entries) -> Npz:
     arrays: dict[str, Any] = {}
     for entry in entries.values():
@@ -129,6 +138,7 @@ SOURCES: dict[str, tuple[Callable[[Path, Entries], Any], set[str]]] = {
     "labelled_volumes": (write_labelled_volumes, TABLE),
     "coco_boxes": (write_coco, {"label", "patient", "split"}),
     "dicom_boxes": (write_dicom_boxes, {"label"}),
+    "volume_boxes": (write_volume_boxes, {"label", "patient", "split"}),
     "volumes": (write_volumes, {"patient", "split"}),
     "npz": (write_npz, {"label", "split"}),
     "medmnist": (write_medmnist, {"label", "split"}),
@@ -188,6 +198,11 @@ def count_patients(catalogue: Catalogue) -> int:
     return len({sample.patient for sample in catalogue.samples})
 
 
+def count_entries(catalogue: Catalogue, name: str) -> int:
+    samples = catalogue.samples
+    return len({sample.file for sample in samples} if name == "volume_boxes" else samples)
+
+
 def has_note(catalogue: Catalogue, code: str, word: str = "") -> bool:
     return any(note.startswith(code) and word in note for note in catalogue.notes)
 
@@ -227,7 +242,7 @@ def test_file_source_reports_and_cleans_dirty_data(
         source = replace(source, broken="skip")
     catalogue = list_whole_study(source, {}, 0)
     assert has_note(catalogue, dirt.code, dirt.word)
-    assert len(catalogue.samples) == len(CLEAN) + 1 - dirt.left_out
+    assert count_entries(catalogue, name) == len(CLEAN) + 1 - dirt.left_out
     assert count_patients(catalogue) == dirt.patients
     assert len(catalogue.classes) == 2
     assert name in ARCHIVES or all(sample.split != "test" for sample in catalogue.samples)
@@ -241,6 +256,6 @@ def test_independent_patients_are_neither_merged_nor_left_out_because_of_others(
 ) -> None:
     source = make_source(name, [DIRT[case].entry])
     catalogue = replace(source, independent_patients=True).list_samples({}, 0)
-    assert count_patients(catalogue) == len(catalogue.samples) == len(CLEAN) + 1
+    assert count_patients(catalogue) == count_entries(catalogue, name) == len(CLEAN) + 1
     assert not catalogue.copy_groups
     assert has_note(catalogue, "E305") == (DIRT[case].code == "E305")

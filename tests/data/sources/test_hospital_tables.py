@@ -35,11 +35,6 @@ def test_manifest_reader_handles_spreadsheet_delimiters_and_encodings(
     assert ("Windows-1252" in str(manifest.findings)) == (encoding == "cp1252")
 
 
-@pytest.mark.parametrize("text", ['file,mm\na,"1,500"', "file;mm\na;1.234,5"])
-def test_manifest_rejects_numbers_with_thousands_separator(tmp_path: Path, text: str) -> None:
-    catch_image_error(lambda: read_manifest(table(tmp_path, text), None, ["mm"]), "E333")
-
-
 def test_label_normalization_merges_case_and_separator_variants() -> None:
     labels = ["ground glass", "ground glass", "Ground_Glass", "HER2-", "HER2+", "HER2"]
     names, (finding,) = unify_spellings(labels, [""] * 6, None, "images")

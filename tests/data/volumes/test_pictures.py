@@ -272,8 +272,10 @@ def test_classes_with_masks_are_segmented_only_on_request(tmp_path: Path) -> Non
     data = write_pictures(tmp_path / "data", "{half}/{}.png", "{half}/{}_mask.png")
     (data / "0").rename(data / "benign")
     (data / "1").rename(data / "malignant")
-    assert "--task" in get_detail(write_starter_scenario(str(tmp_path / "a"), data), "note")
-    assert isinstance(start_source(data), Images)
+    with pytest.raises(DataError, match="E335") as caught:
+        start_source(data)
+    assert "--task segmentation" in str(caught.value.answers)
+    assert isinstance(start_source(data, task="classification"), Images)
     np.testing.assert_array_equal(
         np.concatenate(read(start_source(data, labels=data)).masks), MASKS
     )
