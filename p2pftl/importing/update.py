@@ -144,7 +144,8 @@ def _import_section(
         recorded_root, recorded = read_recorded_options(labels)
         options = replace(recorded, **stated)
         # New files that have no label yet must not stop the update of an accepted reading.
-        read = import_or_ask if stated.keys() - {"copy_columns"} else import_folder
+        is_same = replace(options, copy_columns=recorded.copy_columns) == recorded
+        read = import_folder if is_same else import_or_ask
         data = keep_named_columns(read(paths.get("path", recorded_root), options), options, columns)
         if data.use != recorded.source or options.has_targets != recorded.has_targets:
             problem = "the data now have another kind of labels than this table"

@@ -68,6 +68,7 @@ TASKS: dict[str, dict[str, Any]] = {
     "volumes": {"task": "segmentation"},
     "dicom_boxes": DETECTION,
     "coco_boxes": DETECTION,
+    "volume_boxes": DETECTION,
 }
 LINES_WITHOUT_PATIENT = ("dicom headers", "dicom volumes", "dicom boxes")
 MODES = ("unsealed", "sealed", "late")
