@@ -88,7 +88,7 @@ def invoke(*words):
 def run_and_evaluate(name, suffix="", *options):
     """Run `new` and `run` on a folder, and `evaluate` on `name + suffix`. Return the results."""
     changes = [f"--set={change}" for change in (*SMALL, "rounds=2", "local_baseline=false")]
-    invoke("new", name, "--data", name, *options)
+    invoke("new", name, "--data", name, "--accept=left-out", *options)
     invoke("run", f"{name}.yaml", "--executor=local", "--no-report", f"--out={name}-run", *changes)
     model = min(Path(f"{name}-run/models").glob("*.safetensors"))
     invoke("evaluate", str(model), name + suffix, f"--out={name}-scores")
