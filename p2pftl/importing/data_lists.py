@@ -103,6 +103,9 @@ def import_data_list(
         left_out=left_out,
         notes=notes,
     )
+    if any("fold" in entry for _, entry in entries):
+        problem = "the folds of the data list are not used; `compare --folds` draws its own"
+        data = data.add_note(codes.INVALID_MANIFEST, problem)
     if not has_masks:
         return data
     data = replace(data, use="volumes")

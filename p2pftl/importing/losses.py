@@ -17,6 +17,8 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count, join_names
 from p2pftl.core.utils.text_files import decode_text
 from p2pftl.data.annotations import read_annotation_bytes
+from p2pftl.data.cells import normalize_id
+from p2pftl.data.column_aliases import is_alias
 from p2pftl.data.dicom.box_table import has_box_columns
 from p2pftl.data.dicom.folder import COPY
 from p2pftl.data.findings import SkipReason
@@ -196,7 +198,11 @@ def _list_ignored_tables(
             continue
         if path in tables:
             table = tables[path]
-            texts = [name for name in table.columns if not table.has_numbers(name)]
+            texts = [
+                name
+                for name in table.columns
+                if not table.has_numbers(name) or is_alias(name, "patient")
+            ]
             columns = [{cells[name] for _, cells in table.lines} for name in texts]
         else:
             columns = [_read_words(path)]
@@ -221,11 +227,14 @@ def _list_case_names(data: ImportedData, reader: TableReader) -> set[str]:
     names = {name for own in {*reader.folder.images.values()} for name in own}
     for file in reader.folder.images:
         names.update(accumulate(re.split(r"(?=[ _-])", _remove_suffix(file.name))))
-    return names - {row.get(name) for row in data.rows for name in ("label", "site", "split")}
+    return {*map(normalize_id, names)} - {
+        row.get(name) for row in data.rows for name in ("label", "site", "split")
+    }
 
 
 def _names_cases(cells: Collection[str], names: set[str], cases: int) -> bool:
-    found = len(names.intersection(_remove_suffix(PureWindowsPath(cell).name) for cell in cells))
+    stems = (_remove_suffix(PureWindowsPath(cell).name) for cell in cells)
+    found = len(names.intersection(map(normalize_id, stems)))
     return is_large_share(found, min(cases, len(cells)))
 
 

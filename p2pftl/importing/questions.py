@@ -5,6 +5,7 @@ give what their line promises.
 """
 
 import os
+import re
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -15,6 +16,7 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.terminal_text import format_count, join_names
+from p2pftl.data.grouping import group_by
 from p2pftl.data.volumes.accounts import VoxelOutcome
 from p2pftl.data.volumes.undrawn import SKIPPED
 from p2pftl.importing.imported_data import ImportedData
@@ -46,7 +48,7 @@ def import_or_ask(folder: Path, options: ImportOptions) -> ImportedData:
     except DataError as error:
         if error.code == codes.AMBIGUOUS_LAYOUT:
             others = _try_readings(folder, list_readings(folder, options, error))
-            error.answers = _format_answers(folder, options, others)
+            error.answers = _format_answers(folder, options, _select_best_shifts(others))
         raise
     if losses := _select_unaccepted(data.losses, options):
         others = _try_readings(folder, list_readings(folder, options))
@@ -135,6 +137,27 @@ def _try_readings(folder: Path, candidates: Iterable[ImportOptions]) -> Iterator
                 yield options, data
 
 
+def _select_best_shifts(readings: Iterable[_Reading]) -> Iterator[_Reading]:
+    """Keep of the fields that one shift can apply to the one that pairs the most files."""
+
+    def describe(reading: _Reading) -> object:
+        options, _ = reading
+        if not options.shifts:
+            return options
+        templates = re.sub(r"[+-]\d+(?=[,}])", "", f"{options.files} {options.masks}")
+        return templates, *options.shifts
+
+    for own in group_by(readings, describe).values():
+        yield max(
+            own, key=lambda reading: _count_labelled_rows(reading[1]) - len(reading[1].left_out)
+        )
+
+
+def _count_labelled_rows(data: ImportedData) -> int:
+    column = data.label_column
+    return sum(bool(row[column]) for row in data.rows) if column else len(data.rows)
+
+
 def _format_answers(folder: Path, given: ImportOptions, readings: Iterable[_Reading]) -> list[str]:
     """Return a line for each different result, with the options that need to accept the least."""
     answers: dict[object, str] = {}
@@ -159,7 +182,7 @@ def _format_answers(folder: Path, given: ImportOptions, readings: Iterable[_Read
 
 def _describe_cases(data: ImportedData, options: ImportOptions) -> str:
     column = data.label_column
-    count = sum(bool(row[column]) for row in data.rows) if column else len(data.rows)
+    count = _count_labelled_rows(data)
     cases = format_count(count or len(data.rows), "row") if data.rows else "cases"
     labels = "with boxes" if data.use.endswith("boxes") else "with labels"
     if column and not data.is_unlabelled:

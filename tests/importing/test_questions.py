@@ -211,6 +211,20 @@ def test_unused_table_or_list_that_names_the_cases_is_a_loss(name, text):
     assert [*import_folder(DATA, ImportOptions()).losses] == ["unused"]
 
 
+def test_unused_table_of_numbered_patients_is_a_loss():
+    write_images("{c}/{:03}_0.png")
+    write_table("clinical.csv", "Pat-Nr,age", "{0},4{0}")
+    assert [*import_folder(DATA, ImportOptions()).losses] == ["unused"]
+
+
+@pytest.mark.slow
+def test_shift_is_offered_for_the_slices_and_not_for_the_patients():
+    for p in range(3):
+        write_pairs(f"p{p}/ct/{{}}.png", f"p{p}/gt/{{}}.png", -1)
+    masks = [options[3] for _, options in list_answers(new()[0])]
+    assert [mask for mask in masks if "-1" in mask] == ["p{id}/gt/{id2-1}.png"]
+
+
 def test_table_of_details_beside_boxes_is_a_loss_only_while_the_patients_are_unknown():
     write_images("images/p{}.png")
     for k in range(COUNT):
