@@ -9,6 +9,7 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.column_aliases import SPLIT_NAMES, is_alias
+from p2pftl.data.findings import SkipReason
 from p2pftl.data.manifest import read_json
 from p2pftl.data.path_names import is_image, normalise_path
 from p2pftl.data.plain_layouts import MAX_TABLES
@@ -74,7 +75,7 @@ def import_data_list(
         names = {str(value): name for name, own in declared.items() for value in own}
     places = {*files, *(file.parent for file in files)}
     rows: list[Row] = []
-    left_out = {}
+    left_out: dict[Path, SkipReason] = {}
     for split, entry in entries:
         images = entry["image"] if isinstance(entry["image"], list) else [entry["image"]]
         cells = [_locate(str(image), path.parent, root, places) for image in images]

@@ -414,6 +414,20 @@ def test_load_scenario_accepts_bom_and_crlf(write: Write, encoding: str) -> None
     assert load_scenario(write(text().replace("\n", "\r\n").encode(encoding))).rounds == 5
 
 
+@pytest.mark.parametrize(
+    ("links", "cause"),
+    [
+        ("{bandwidth: 250.000}", "write 250 or 250000"),
+        ("{bandwidth: 250,000}", "no comma"),
+        ("{latency: 0,05}", "no comma"),
+        ("{bandwidth: 250 000}", "must be a number"),
+    ],
+)
+def test_number_with_local_separators_is_refused(write: Write, links: str, cause: str) -> None:
+    with pytest.raises(ScenarioError, match=cause):
+        load_scenario(write(links=links))
+
+
 @pytest.mark.parametrize("method", [None, "gossip", "hybrid"])
 def test_policy_keys_without_use_configure_the_default_policy(
     write: Write, method: str | None

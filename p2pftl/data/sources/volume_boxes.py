@@ -100,7 +100,7 @@ class VolumeBoxes(VolumeSource):
     has_boxes: ClassVar[bool] = True
 
     @property
-    def declared_scan(self) -> StoredScan | None:
+    def declared_scan(self) -> StoredScan | None:  # type: ignore[override]
         return None
 
     def get_declared_classes(self) -> tuple[str, ...]:
@@ -238,7 +238,8 @@ def _find_scan(row: ManifestRow, finder: VolumeFinder) -> VolumeFiles:
 def _parse_lesions(cell: str, where: str) -> _Lesions:
     parts = [part.split() for part in cell.split(";") if part.strip()]
     lesions = [parse_numbers(part) for part in parts]
-    if any(len(part) != 4 for part in (*parts, *lesions)) or any(one[3] <= 0 for one in lesions):
+    lengths = {*map(len, parts), *map(len, lesions)}
+    if lengths - {4} or any(one[3] <= 0 for one in lesions):
         problem = "a lesion is not given by three coordinates and a diameter above 0"
         fix = "write x y z diameter in mm, as in -128.7 -175.3 -298.4 5.7"
         raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)

@@ -361,7 +361,7 @@ def _score_trivial_masks(cohort: VolumeCohort, row: int) -> list[float]:
         size, inside, room = map(np.count_nonzero, (true, true & body, body))
         # Marking the body is not a trivial prediction if the structure fills half of it or more.
         of_body = 2 * inside / (size + room) if 2 * inside < room else 0.0
-        scores.append(float(max(2 * size / max(size + true.size, 1), of_body)))
+        scores.append(float(max(2 * size / ((size + true.size) or 1), of_body)))
     return scores
 
 
