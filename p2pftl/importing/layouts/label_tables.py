@@ -13,21 +13,22 @@ from pathlib import Path, PureWindowsPath
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.cells import normalize_id, parse_numbers
+from p2pftl.data.cells import normalize_id
 from p2pftl.data.column_aliases import SPLIT_NAMES, is_alias
-from p2pftl.data.columns import read_cell
+from p2pftl.data.column_types import ColumnType
 from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import WarningCollector, summarize_skip_reasons
 from p2pftl.data.grouping import group_by, sample_evenly
 from p2pftl.data.manifest import find_id_column
 from p2pftl.data.path_names import MASK_WORD, find_matching_word, normalise_path
 from p2pftl.data.plain_layouts import list_tables
-from p2pftl.data.table_joins import join_files
-from p2pftl.data.tables import Table, copy_columns, read_table
+from p2pftl.data.tables import Table, copy_columns, list_cells, read_table
 from p2pftl.importing.columns import find_column, make_column_question
 from p2pftl.importing.imported_data import ImportedData, Row, format_cell
 from p2pftl.importing.layouts.image_folder import MASK, ImageFolder
 from p2pftl.importing.layouts.names import name_table
+from p2pftl.importing.layouts.numbering import check_line_numbers
+from p2pftl.importing.layouts.table_joins import join_files
 from p2pftl.importing.options import ImportOptions
 
 SAMPLED_LINES = 200
@@ -78,9 +79,11 @@ def read_tables(files: Sequence[Path], given: Path | None) -> list[Table]:
     tables = []
     for path in filter(None, (given, *paths)):
         try:
-            table = read_table(str(path), allow_ragged=True)
+            table = read_table(str(path), allow_ragged=True, checks_numbers=False)
             if _lacks_header(table, names):
-                table = read_table(str(path), allow_ragged=True, has_header=False)
+                table = read_table(
+                    str(path), allow_ragged=True, has_header=False, checks_numbers=False
+                )
             tables.append(table)
         except DataError:  # any other CSV file may lie in the folder
             if path == given or (not given and path.stem.lower() in STANDARD_NAMES):
@@ -173,7 +176,7 @@ class TableReader:
         renamed.add("image")  # `read_table` has copied it to `file`
         columns = [name for name in table.columns if name in matched.sources or name not in renamed]
         for number, cells in table.lines:
-            row = {name: read_cell(table, cells, name) for name in columns if name}
+            row = {name: cells[name] for name in columns if name}
             if own_split := row.get("split", split):
                 row["split"] = SPLIT_NAMES.get(own_split.lower(), own_split)
             for column, find in (("file", self._find_files), ("mask", self._find_masks)):
@@ -214,6 +217,7 @@ class TableReader:
             id_column=first.id_column,
             stated=stated,
             tables=[one.path for one in tables],
+            column_types=_join_column_types([one.table for one in tables]),
             notes=[*ragged, *dict.fromkeys(note for one in tables for note in one.table.findings)],
         )
 
@@ -224,8 +228,14 @@ class TableReader:
         file = given.get("file") or self._find_file_column(table, id_column if id_field else None)
         near = Path(table.name).parent
         names_files = file and any(self._find_files(one[file], near) for _, one in table.lines)
+        shifts = self.options.shifts
+        if file and names_files and table.has_numbers(file):
+            names_files = not any(shifts)  # the numbers are then the fields of --files
+            if not shifts:
+                stems = [image.name for image in self.folder.images]
+                check_line_numbers(list_cells(table, file), stems, file, table.header_place)
         if not (names_files or id_field) and (
-            joined := join_files(table, self.file_keys, given.values())
+            joined := join_files(table, self.file_keys, given.values(), checks_numbers=not shifts)
         ):
             table = joined
             file = "file"
@@ -255,8 +265,7 @@ class TableReader:
         images = {}
         ranks = {}
         for name in table.columns:
-            cells = [line[name] for line in lines]
-            is_numeric = len(parse_numbers(cells)) == len(cells)
+            is_numeric = table.has_numbers(name)
             # A row number, or an age beside a DICOM id, can match a file name by chance.
             if name == id_column or (is_numeric and name != "file" and (id_column or not name)):
                 continue
@@ -264,7 +273,7 @@ class TableReader:
             found = [
                 file for own, line in matches for file in self._select_by_folders(own, line)[:1]
             ]
-            if found and (is_alias(name, "file") or _are_mostly_distinct(found, len(cells))):
+            if found and (is_alias(name, "file") or _are_mostly_distinct(found, len(lines))):
                 are_masks = _names_masks(name) or {*found} <= self.folder.left_out.keys()
                 ranks[name] = name == "file", not are_masks, not is_numeric, is_alias(name, "file")
                 images[name] = found
@@ -292,9 +301,8 @@ class TableReader:
                 continue
             cells = [line[name] for line in lines if line[name]]
             masks = [mask for cell in cells for mask in self._find_masks(cell, near)[:1]]
-            has_names = len(parse_numbers(cells)) < len(cells)
             masks = [mask for mask in masks if not is_text_file(mask)]
-            if has_names and _are_mostly_distinct(masks, len(cells)):
+            if not table.has_numbers(name) and _are_mostly_distinct(masks, len(cells)):
                 return name
         return "mask" if "mask" in table.columns else None
 
@@ -336,6 +344,12 @@ class TableReader:
         for folder in folders.union(*(folder.parents for folder in folders)) & self._places:
             by_name[normalize_id(folder.name)].append(folder)
         return dict(by_name)
+
+
+def _join_column_types(tables: Sequence[Table]) -> dict[str, ColumnType]:
+    """Return the type of each column, and of several tables one with a doubt, if there is one."""
+    pairs = (pair for table in tables for pair in table.types.items())
+    return dict(sorted(pairs, key=lambda pair: bool(pair[1].doubt)))
 
 
 def _names_masks(column: str) -> bool:

@@ -5,14 +5,19 @@ from dataclasses import replace
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.cells import normalize_id, parse_numbers
+from p2pftl.data.cells import normalize_id
 from p2pftl.data.column_aliases import is_alias
 from p2pftl.data.grouping import group_by
 from p2pftl.data.tables import Table
+from p2pftl.importing.layouts.numbering import check_line_numbers
 
 
 def join_files(
-    table: Table, files: Mapping[str, Mapping[str, str]], stated: Collection[str] = ()
+    table: Table,
+    files: Mapping[str, Mapping[str, str]],
+    stated: Collection[str],
+    *,
+    checks_numbers: bool,
 ) -> Table | None:
     """Repeat each line of a table for the files that have its keys, with a new column `file`.
 
@@ -22,12 +27,13 @@ def join_files(
     Args:
         files: the value of each key, such as {"patient": "7", "id": "12"}, by the path of a file
         stated: the columns that the user has named as keys
+        checks_numbers: whether to ask if the lines and the files are numbered differently
 
     Returns:
         The joined table, or None if no column holds a key, or several lines have the same keys.
 
     Raises:
-        DataError: E335 if several columns could hold one key
+        DataError: E335 if several columns could hold one key, or for shifted numbers
     """
     columns: dict[str, str] = {}
     for key in next(iter(files.values()), {}):
@@ -39,6 +45,9 @@ def join_files(
     keys = [_get_keys(cells, columns.values()) for _, cells in table.lines]
     if not columns or len({*keys}) < len(keys):
         return None
+    if checks_numbers:
+        listed, present = ([*map("/".join, side)] for side in (keys, by_keys))
+        check_line_numbers(listed, present, [*columns.values()][-1], table.header_place)
     lines = tuple(
         (number, cells | {"file": file})
         for (number, cells), own in zip(table.lines, keys, strict=True)
@@ -62,15 +71,15 @@ def _find_key_column(
     found = {}
     for name in names:
         cells = [normalize_id(line[name]) for _, line in table.lines]
+        filled = {*cells} - {""}
         is_named = name in (key, *stated) or is_alias(name, standard) or is_alias(name, "file")
         if is_alias(name, "patient") and key != "patient" and name not in stated:
             is_named = False
-        is_text = len(parse_numbers(cells)) < len(cells)
-        if (is_named or is_text) and 2 * len(values.intersection(cells)) > len({*cells}):
+        if (is_named or not table.has_numbers(name)) and 2 * len(values & filled) > len(filled):
             found[name] = cells
     preferred = [name for name in found if name == key or is_alias(name, standard)] or [*found]
     if any(found[name] != found[preferred[0]] for name in preferred):
         problem = f"each of the columns {', '.join(preferred)} could be {{{key}}} of --files"
         fix = f"rename the right column to {key}, or remove the others"
-        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=f"{table.name}:1", fix=fix)
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=table.header_place, fix=fix)
     return next(iter(preferred), None)
