@@ -417,7 +417,6 @@ def test_load_scenario_accepts_bom_and_crlf(write: Write, encoding: str) -> None
 @pytest.mark.parametrize(
     ("links", "cause"),
     [
-        ("{bandwidth: 250.000}", "write 250 or 250000"),
         ("{bandwidth: 250,000}", "no comma"),
         ("{latency: 0,05}", "no comma"),
         ("{bandwidth: 250 000}", "must be a number"),
@@ -426,6 +425,12 @@ def test_load_scenario_accepts_bom_and_crlf(write: Write, encoding: str) -> None
 def test_number_with_local_separators_is_refused(write: Write, links: str, cause: str) -> None:
     with pytest.raises(ScenarioError, match=cause):
         load_scenario(write(links=links))
+
+
+def test_point_is_the_decimal_mark_as_in_every_yaml_file(write: Write) -> None:
+    assert load_scenario(write(links="{latency: 2.500}")).links.latency == 2.5
+    with pytest.raises(ScenarioError, match="whole number"):
+        load_scenario(write(rounds="1.000"))
 
 
 @pytest.mark.parametrize("method", [None, "gossip", "hybrid"])

@@ -15,7 +15,6 @@ _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9](_?[0-9])*(\.[0-9]*)?)([eE][-+]?[0-9]+
 _NOT_FINITE = re.compile(r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
 _OCTAL = re.compile(r"[-+]?0[0-9_]+")
 _CLOCK = re.compile(r"[-+]?[0-9][0-9_]*(:[0-5]?[0-9])+(\.[0-9]*)?")
-_THOUSANDS = re.compile(r"[-+]?[1-9][0-9]{0,2}\.[0-9]00")  # decimals are rarely typed so
 _DATE = re.compile(r"[0-9]{4}-[0-9]{1,2}-[0-9]{1,2}([Tt ].*)?")
 
 
@@ -33,7 +32,7 @@ def parse_scalar(text: str) -> Scalar:
     """Parse an unquoted YAML scalar into None, a bool, a number or a string.
 
     Raises:
-        ScalarError: E111 (010, 1:30, 250.000), E112 (a date), E113 (not finite), E118 (too many digits)
+        ScalarError: E111 (010, 1:30), E112 (a date), E113 (not finite), E118 (too many digits)
     """
     if text in _NULL:
         return None
@@ -53,10 +52,6 @@ def parse_scalar(text: str) -> Scalar:
             f"{text}: some programs read a number with a leading zero as octal",
             f'write {plain}, or "{text}" for text; a number has no comma, as in 0.05 or 250000',
         )
-    if _THOUSANDS.fullmatch(text):
-        problem = f"{text}: the point may mark the decimals or the thousands"
-        fix = f"write {float(text):g} or {text.replace('.', '')}"
-        raise ScalarError(codes.AMBIGUOUS_NUMBER, problem, fix)
     if _CLOCK.fullmatch(text):
         raise ScalarError(
             codes.AMBIGUOUS_NUMBER,
