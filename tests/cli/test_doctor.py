@@ -68,6 +68,7 @@ def test_doctor_command_runs_training_step_on_gpu() -> None:
     assert rows["step on GPU"] == rows["step on CPU"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("fault", ["no kernel", "wrong gradient"])
 def test_doctor_command_reports_faulty_gpu_in_one_line_error(
     monkeypatch: pytest.MonkeyPatch, fault: str

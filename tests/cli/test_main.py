@@ -270,6 +270,7 @@ def test_debug_env_var_shows_full_traceback(monkeypatch: pytest.MonkeyPatch) -> 
     assert "PATIENT NAME" in result.stderr
 
 
+@pytest.mark.slow
 def test_launcher_script_runs_from_another_directory(tmp_path: Path) -> None:
     launched = subprocess.run(
         [sys.executable, ROOT / "cli.py", "--version"],

@@ -113,6 +113,7 @@ def test_synthetic_slice_targets_match_segmentation_masks(synthetic_cache: Path)
     assert (mean, deviation) == (cohort.targets[:, 0].mean(), cohort.targets[:, 0].std() or 1)
 
 
+@pytest.mark.slow
 def test_partial_annotation_hides_training_targets_but_not_test_targets(
     synthetic_cache: Path,
 ) -> None:

@@ -117,6 +117,7 @@ def test_key_slices_of_released_patients_stay_fixed_in_later_releases(
     assert (before != after).any() == is_exposed
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("min_patients", "is_exposed"), [(1, True), (10, False)])
 @pytest.mark.parametrize("patient", [18, 19])
 def test_records_and_losses_do_not_leak_added_series_of_one_patient(

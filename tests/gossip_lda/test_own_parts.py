@@ -154,6 +154,7 @@ def measure_mean_difference(draw_site: Callable[[int], SiteRows], *peers: SiteRo
     return float(np.mean([measure_difference(site, terms, np.ones(WIDTH)) for site in sites]))
 
 
+@pytest.mark.quick_cases(2)
 @ALL_TASKS
 @pytest.mark.parametrize("images_per_patient", [1, 5])
 def test_site_from_the_distribution_of_its_peer_hardly_differs(
@@ -177,6 +178,7 @@ def test_site_with_other_class_shares_hardly_differs() -> None:
     assert measure_mean_difference(draw, draw_rows(0, 200, sign=6 * AXES[0])) < 0.15
 
 
+@pytest.mark.quick_cases(3)
 @ALL_TASKS
 @pytest.mark.parametrize(
     ("offset", "sign"),

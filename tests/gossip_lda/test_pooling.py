@@ -68,6 +68,7 @@ def test_resumed_run_with_slice_pooling_choice_equals_uninterrupted_run(tmp_path
     assert resumed.digest == simulate(run, tmp_path / "b").digest
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("secure_aggregation", [None, SecureAggregation()])
 def test_mean_pooled_classifier_equals_ridge_on_scan_means_with_reduced_penalty(
     tmp_path: Path, secure_aggregation: Any

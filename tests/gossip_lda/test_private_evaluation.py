@@ -224,6 +224,7 @@ def test_aggregator_that_withholds_or_alters_first_secure_sum_cannot_unmask_seco
     assert {event.round for event in outcome.of(events.SecureSumCompleted)} == {0}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("method", ["compute_batch", "release_test_scores"])
 def test_corrupted_secure_aggregation_input_gives_no_dp_evaluation_scores(
     method: str, charges: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

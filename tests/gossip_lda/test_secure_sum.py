@@ -383,6 +383,7 @@ def test_secure_aggregation_does_not_run_with_three_twins_at_two_sites(tmp_path:
     assert max(event.bytes for event in outcome.of(events.MessageSent)) < 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", keep_fast(KINDS, "secure"))
 def test_resumed_dp_or_secure_lda_run_matches_uninterrupted_run(kind: str, tmp_path: Path) -> None:
     run = make_sites(kind, incidents=[Crash("ct-04", 0.95, 2.0)])

@@ -150,6 +150,7 @@ def test_consent_asks_for_federation_fingerprint_once_without_displaying_it(
     assert "LimitNOFILE=524288" in unit
 
 
+@pytest.mark.slow
 def test_site_check_passes_at_relay_and_fails_when_relay_is_unreachable(
     federated_sites: Path,
 ) -> None:
@@ -158,6 +159,7 @@ def test_site_check_passes_at_relay_and_fails_when_relay_is_unreachable(
     assert read_error(check(federated_sites, site="south")).startswith(codes.SITE_CHECK_FAILED)
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(
     ("entry", "change"),
     [
@@ -211,6 +213,7 @@ def test_federation_code_runs_only_after_allowlisting_and_consent(federated_site
     assert ran.exists()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("changes", "code"),
     [
@@ -244,6 +247,7 @@ def test_site_rejects_unsafe_or_undisclosed_settings_signed_by_organiser(
     assert read_error(check(federated_sites)).startswith(code)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("limits", "privacy"),
     [
@@ -265,6 +269,7 @@ def test_federation_cannot_override_site_privacy_limits(
     assert read_error(check(federated_sites)).startswith(codes.SITE_LIMIT)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("changes", "code"),
     [
@@ -301,6 +306,7 @@ def test_known_network_needs_no_entry_in_limits(federated_sites: Path) -> None:
     assert check(federated_sites).exit_code == 0
 
 
+@pytest.mark.slow
 def test_federation_holds_edges_and_site_calls_no_generator(
     federated_sites: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -447,6 +453,7 @@ def test_expired_or_version_mismatched_federation_is_rejected(
     assert read_error(check(federated_sites, fingerprint)).startswith(codes.OTHER_FEDERATION)
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(
     ("options", "code"),
     [

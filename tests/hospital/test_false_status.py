@@ -130,6 +130,7 @@ def test_false_round_number_does_not_propagate_through_honest_peer(sites: Sites,
     assert north.completed == 4
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("cycle", [1, 3])
 @pytest.mark.parametrize("witness", ["north", "east"])
 @pytest.mark.parametrize("is_message_first", [False, True])
@@ -191,6 +192,7 @@ def test_first_round_starts_when_peer_has_started_and_absent_sites_were_ready(si
     assert north.presence.list_awaited_participants() == []
 
 
+@pytest.mark.slow
 def test_status_flood_throttles_only_its_sender(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,7 @@ def test_gateway_caps_unauthenticated_connections_and_still_serves_members(
     asyncio.run(check())
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("first", "greeting", "source"),
     [

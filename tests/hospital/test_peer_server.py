@@ -195,6 +195,7 @@ def test_gateway_rejects_oversized_request_before_reading_body(
     asyncio.run(check())
 
 
+@pytest.mark.slow
 def test_gateway_limits_connections_per_member(
     sites: Sites, monkeypatch: pytest.MonkeyPatch
 ) -> None:

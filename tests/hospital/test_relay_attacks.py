@@ -154,6 +154,7 @@ def test_huge_message_list_from_relay_does_not_exhaust_cpu(
     assert parse.call_count <= len(sites.by_name), "of a million lines"
 
 
+@pytest.mark.slow
 def test_peer_client_backs_off_after_huge_status_reply(
     sites: Sites, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,6 +230,7 @@ def attack_node(folder: Path, attack: Callable[[LiveToy, Node], Any]) -> LiveToy
     return live
 
 
+@pytest.mark.slow
 def test_forged_message_flood_causes_only_bounded_backlog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,6 +31,7 @@ def test_live_gossip_tolerates_a_faulty_site_and_goes_on_without_an_absent_one(
     assert not scenario.has_robust_rule  # the strict filter refuses honest sites under label skew
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     "keys",
     [

@@ -51,6 +51,7 @@ def test_dicom_boxes_and_target_columns_provide_implicit_classes() -> None:
     assert get_declared_classes(Images(manifest="x", targets=("age",))) == ("age",)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("kind", [Images, Dicom, LabelledVolumes])
 def test_site_may_lack_declared_class_but_rejects_undeclared_class(
     kind: type[Images | Dicom | LabelledVolumes], tmp_path: Path

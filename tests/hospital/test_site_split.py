@@ -89,6 +89,7 @@ def test_site_split_keeps_existing_assignments_when_patients_are_added() -> None
     assert all(old <= new for old, new in zip(few, more, strict=True))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("block", [0, 3])
 def test_site_split_never_moves_training_image_to_test_set_as_data_changes(block: int) -> None:
     for seed in range(10):
@@ -158,6 +159,7 @@ def write_site(kind: str, root: Path, studies: Mapping[str, int]) -> DataSource:
     return source
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("kind", ["images", "dicom", "labelled", "volumes"])
 def test_patient_and_image_identities_are_stable_when_folder_moves_and_grows(
     kind: str, tmp_path: Path

@@ -48,7 +48,7 @@ def read_column(name):
     return [row[name] for row in rows]
 
 
-@pytest.mark.quick_cases(4)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("header", "line"),
     [
@@ -68,6 +68,7 @@ def test_file_column_is_found_by_its_values_and_the_label_by_exclusion(header, l
     assert read_column("label") == ["0", "1"] * 12
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("header", "line", "option"),
     [
@@ -91,6 +92,7 @@ def test_column_options_win_over_columns_with_the_standard_names():
     assert read_column("site") == ["a"] * 12 + ["b"] * 12
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("names", ["patient_id,hospital", "Patient.ID,centre", "mrn,institution"])
 def test_synonyms_of_patient_and_site_are_recognised(names):
     write_table(f",filename,class,{names}", "{row},{n:03}.png,{ill},{pair}.0,{site}")
@@ -119,6 +121,7 @@ def test_column_of_names_is_not_printed_as_classes():
     assert "Meier" not in output
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("header", "line", "options", "targets"),
     [
@@ -149,6 +152,7 @@ def test_tables_of_classes_and_masks_give_classes_and_name_the_other_table():
     assert re.search("1 structure(?s:.*)not used +manifest.csv", output)
 
 
+@pytest.mark.slow
 def test_class_that_is_never_tested_stops_until_the_classes_are_named():
     write_table("file,label", "{n},{ill}")
     table = Path("data/labels.csv")

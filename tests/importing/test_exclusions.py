@@ -59,7 +59,7 @@ def test_corrected_label_arrives_and_excluded_patient_stays_out(labels, command)
     assert len(list_used()) == 39
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("option", ["", "--keep", "--replace"])
 def test_new_file_of_excluded_patient_is_excluded(labels, option):
     write_labels(labels | {107: "b", 108: "a"})
@@ -78,6 +78,7 @@ def test_exclusion_outlasts_the_absence_of_its_file(labels):
     assert list_excluded() == {"img/7.png": "withdrew"}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("option", ["", "--replace"])
 def test_exclusion_follows_a_file_into_another_class_folder(option):
     for number in range(40):
@@ -116,6 +117,7 @@ def test_excluded_mask_stays_out_after_its_files_were_removed():
     assert len(list_used()) == 23
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_excluded_picture_with_boxes_stays_out_after_a_box_was_corrected(is_removed):
     for number in range(24):

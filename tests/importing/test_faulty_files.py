@@ -32,7 +32,7 @@ def check_faults(data: Path, expected: set[tuple[str, str]]) -> None:
         assert "Meier" not in str(messages)
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("image", "mask"),
     [

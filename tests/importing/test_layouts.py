@@ -106,6 +106,7 @@ def test_messy_data_set_layout_loads_same_data_as_clean_label_table(layout):
     assert load_cohorts(DATA) == load_cohorts(Path("clean"))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", keep_fast(ALL_LAYOUTS, *FIRST_LAYOUTS))
 def test_scenario_that_names_only_a_messy_folder_is_refused_until_it_is_imported(layout):
     write_dirty_and_clean(layout, PICTURES)
@@ -196,6 +197,7 @@ def test_generated_config_reports_mask_files_and_skips_damaged_image():
     assert len(build_starter().catalogue.samples) == 34
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "classes", [("with_mask", "without_mask"), ("test positive", "test negative")]
 )
@@ -218,6 +220,7 @@ def test_patient_folder_in_two_classes_is_one_patient():
     assert len({one.patient for one in import_source(DATA).list_samples({}, 0).samples}) == 9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [layouts.covid_radiography, slow(layouts.darknet)])
 def test_metadata_table_adds_patient_ids_to_class_folder_and_detection_data_sets(layout):
     layout(DATA, PICTURES)
@@ -225,6 +228,7 @@ def test_metadata_table_adds_patient_ids_to_class_folder_and_detection_data_sets
     assert len({sample.patient for sample in build_starter().catalogue.samples}) == 18
 
 
+@pytest.mark.slow
 def test_one_hot_columns_are_read_as_classes():
     write_images(DATA, PICTURES, "input/ISIC_{n}.png")
     lines = [f"ISIC_{n},{1 - n % 2}.0,{n % 2}.0" for n in range(36)]
@@ -305,6 +309,7 @@ def test_class_of_detection_image_under_dp_does_not_depend_on_other_patients():
     assert len(labels) == 1
 
 
+@pytest.mark.slow
 def test_detector_anchors_cover_rare_small_objects_even_if_few_images_are_sampled(monkeypatch):
     monkeypatch.setattr("p2pftl.scenario.federation.MAX_EXAMPLES", 2)
     lungs = (("lung", 2, 5, 35, 50), ("lung", 41, 5, 35, 50)) * 3
@@ -342,6 +347,7 @@ def test_images_with_invalid_yolo_annotations_are_left_out_and_counted(line):
     assert get_detail(starter, "left out").startswith("3 of 36 files")
 
 
+@pytest.mark.slow
 def test_generated_detection_config_does_not_test_on_copy_of_training_image():
     layouts.darknet(DATA, PICTURES)
     write_file(DATA / "obj/0.png", PICTURES[8].content)
@@ -397,6 +403,7 @@ def write_sites_with_external_hospital(own_test_split):
     write_file(DATA / "labels.csv", "\n".join(["file,label,hospital,split", *lines]))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("own_test_split", "tested"), [("test", 4), ("train", 3)])
 def test_hospital_with_only_test_images_is_evaluated_as_external_site(own_test_split, tested):
     write_sites_with_external_hospital(own_test_split)
@@ -407,6 +414,7 @@ def test_hospital_with_only_test_images_is_evaluated_as_external_site(own_test_s
     assert not any(note.startswith("E303") for note in federation.data_notes)
 
 
+@pytest.mark.slow
 def test_hospital_without_training_data_gives_error_as_twin_and_warning_if_not_held_out():
     write_sites_with_external_hospital("test")
     path = write_starter_scenario("mine", data=DATA).path
@@ -417,6 +425,7 @@ def test_hospital_without_training_data_gives_error_as_twin_and_warning_if_not_h
         build_federation(load_scenario(path, swapped))
 
 
+@pytest.mark.slow
 def test_ids_that_restart_at_each_hospital_count_as_the_user_answers():
     write_images(DATA, PICTURES, "{n}.png")
     lines = [f"{n}.png,{n % 2},{'abc'[n // 12]},{n % 12}" for n in range(36)]

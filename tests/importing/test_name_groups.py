@@ -244,6 +244,7 @@ def test_template_that_new_suggests_states_the_guessed_groups_as_patients(tmp_pa
     assert stated.found.endswith("of 24 patients")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("image", "mask"),
     [
@@ -322,6 +323,7 @@ def test_starter_for_masks_measures_only_the_training_groups(tmp_path, monkeypat
     assert tested.isdisjoint(map(names.get, training))
 
 
+@pytest.mark.slow
 def test_group_that_a_given_split_divides_loses_no_image(tmp_path):
     write(tmp_path / "data", "{split}/{c}/{p} ({z}).png")
     write_file(tmp_path / "data/test/normal/50 (9).png", make_noise(999))
@@ -329,6 +331,7 @@ def test_group_that_a_given_split_divides_loses_no_image(tmp_path):
     assert Counter(sample.split for sample in samples) == {"train": 64, "test": 33}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("template", "patients"),
     [
@@ -344,6 +347,7 @@ def test_template_of_the_user_wins_over_the_guess(tmp_path, template, patients):
     assert "split_group" not in rows[0]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("template", ["{}.png", "cju{}.jpg", "ID_{:.9}.png"])
 def test_many_random_names_that_begin_alike_give_no_groups(template):
     assert find([template.format(sha256(bytes(k)).hexdigest()) for k in range(1000)]) is None

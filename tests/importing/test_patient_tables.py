@@ -94,6 +94,7 @@ def test_ids_that_restart_in_the_folders_of_an_unknown_column_are_asked_about(tm
     }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("pattern", "files", "scope"),
     [
@@ -115,6 +116,7 @@ def test_patient_ids_that_restart_at_each_site_are_divided_only_if_the_user_says
     assert count_patients(root, divided) == 16
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("patient_column", "patients"), [("mrn", 8), ("InstitutionName,mrn", 16)])
 def test_table_of_accession_numbers_gets_its_sites_and_patients_from_the_named_tags(
     tmp_path, patient_column, patients

@@ -91,6 +91,7 @@ def test_bids_table_labels_each_session_of_its_participants(tmp_path):
     assert len({sample.patient for sample in samples}) == 4
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("task", "use"), [(None, "labelled_volumes"), ("segmentation", "volumes")])
 def test_class_folders_win_over_the_masks_of_a_few_volumes(tmp_path, task, use):
     for k in range(8):

@@ -105,6 +105,7 @@ def test_budget_for_an_archive_is_divided_among_the_twins_of_the_scenario(tmp_pa
     assert scenario.training.batch == 7  # 32 patients outside the test set, 4 of them to validate
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("minutes", [0, -1, math.nan, math.inf])
 def test_impossible_budget_is_refused(tmp_path: Path, minutes: float) -> None:
     with pytest.raises(UsageError, match="E613"):

@@ -140,6 +140,7 @@ def test_masks_that_fit_no_image_become_a_class_only_if_stated(tmp_path):
     assert [note.code for note in data.notes] == ["E335"]
 
 
+@pytest.mark.slow
 def test_rejected_structure_leaves_the_table_and_the_kept_mask(tmp_path):
     data = write_pictures(tmp_path / "data", mask="masks/{name}/{}.png")
     starter = write_starter_scenario(str(tmp_path / "s"), data, ImportOptions(classes=("liver",)))
@@ -165,6 +166,7 @@ def test_named_table_decides_the_format_of_a_mixed_folder(tmp_path, column, use)
     assert not data.losses
 
 
+@pytest.mark.slow
 def test_similar_slices_of_stated_patients_are_reported_and_merge_nobody(tmp_path):
     generator = np.random.default_rng(0)
     ring = gaussian_filter(generator.normal(size=(64, 64)), 3) * 400

@@ -124,6 +124,7 @@ def cut_short(file):
     file.write_bytes(file.read_bytes()[:-200])
 
 
+@pytest.mark.slow
 def test_dicom_starter_skips_and_counts_damaged_slice():
     write_dicom("{0}/{0}{1}")
     cut_short(DATA / "clear/clear0/00.dcm")
@@ -132,6 +133,7 @@ def test_dicom_starter_skips_and_counts_damaged_slice():
     assert any(" 1 of 16 " in note for note in catalogue.notes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("image", "mask", "damaged"),
     [
@@ -184,6 +186,7 @@ def test_starter_scenario_reads_labels_and_patients_from_csv_in_data_folder():
     assert (catalogue.classes, count_patients(catalogue)) == (CLASSES, 8)
 
 
+@pytest.mark.slow
 def test_starter_scenario_ignores_csv_outside_data_folder():
     write_pictures("train/{}/{}.png")
     write_pictures("test/{}/{}.png")
@@ -209,12 +212,14 @@ def write_folders(folders):
         write_pictures(folder + "/{}{}.png", 3)
 
 
+@pytest.mark.slow
 def test_starter_scenario_reports_folder_depth_of_sites_and_classes():
     write_folders("siteA/0 siteA/1 siteB/0 siteB/1 siteC/0")
     assert "'{site}/{label}/{id}.png'" in dict(write_starter_scenario("mine", DATA).layout)["files"]
     assert plan_starter()[1].classes == ("0", "1")
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize(
     "folders",
     [
@@ -262,6 +267,7 @@ def test_starter_scenario_does_not_mistake_patient_volume_folders_for_classes(co
     assert {row["label"] for row in read_rows(starter.table)} == {""}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", ["$HOME", "${X}y"])
 def test_new_command_rejects_data_path_resembling_environment_variable(name):
     write_pictures("train/{}/{}.png")
@@ -273,6 +279,7 @@ def test_new_command_rejects_data_path_resembling_environment_variable(name):
     assert not list(Path().glob("mine*"))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("write", "windows"),
     [
@@ -289,6 +296,7 @@ def test_starter_classifier_uses_frozen_pretrained_backbone_and_windows_hu_data(
     assert type(scenario.transfer).__name__ == "Head"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("has_masks", [False, True])
 def test_new_command_suggests_installing_timm_for_pretrained_model(monkeypatch, has_masks):
     if has_masks:
@@ -352,6 +360,7 @@ def test_starter_scenario_learns_separable_images_from_scratch():
     assert "accuracy 100.0 %" in result.output
 
 
+@pytest.mark.slow
 def test_starter_scenario_labels_extensionless_dicom_by_class_folder():
     write_dicom(f"{{0}}/{SECRET}{{0}}{{1}}/study", suffix="")
     source, catalogue, _ = plan_starter()
@@ -441,6 +450,7 @@ def test_generated_label_csv_is_owner_only_and_not_overwritten():
     assert (caught.value.code, caught.value.where) == ("E601", "scenarios/mine.csv")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("write", "use", "word"),
     [
@@ -505,6 +515,7 @@ def test_readme_workflow_compares_methods_on_image_folder_with_warnings(
         assert all(word in text for word in ("gossip", "fedavg", "E306"))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("columns", "sizes", "expected"),
     [

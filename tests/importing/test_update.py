@@ -102,6 +102,7 @@ def test_excluded_case_stays_out_but_a_missing_row_comes_back():
     assert Path(excluded["file"]).name not in files
 
 
+@pytest.mark.slow
 def test_masks_that_arrive_in_the_folders_of_patients_are_never_cases():
     write("{c}/patient{p}/{z}.png")
     invoke("new", "s", "--data", "data")
@@ -120,6 +121,7 @@ def write_own_table(patients):
     Path("data/cases.csv").write_text("\n".join(["file,diagnosis,method,family", *lines]))
 
 
+@pytest.mark.slow
 def test_options_of_a_later_import_change_the_table():
     write("p{p}_{z}.png")
     write_own_table(range(12))
@@ -131,6 +133,7 @@ def test_options_of_a_later_import_change_the_table():
     assert {row["patient"] for row in rows} == {f"f{k}" for k in range(6)}
 
 
+@pytest.mark.slow
 def test_later_import_for_another_task_is_refused():
     write("{c}/p{p}_{z}.png")
     write("{c}/p{p}_{z}_mask.png", content=MASK)
@@ -140,6 +143,7 @@ def test_later_import_for_another_task_is_refused():
     assert Path("s.csv").read_text() == before
 
 
+@pytest.mark.slow
 def test_file_gets_its_row_once_the_own_table_has_a_line_for_it():
     write("p{p}_{z}.png")
     write_own_table(range(12))
@@ -152,6 +156,7 @@ def test_file_gets_its_row_once_the_own_table_has_a_line_for_it():
     assert [(row["label"], row["patient"]) for row in rows[24:]] == [("well", "f6")] * 2
 
 
+@pytest.mark.slow
 def test_import_keeps_edited_boxes():
     write("p{p}_{z}.png")
     write("p{p}_{z}.txt", content="0 .5 .5 .4 .4")
@@ -178,6 +183,7 @@ def test_mask_that_arrives_later_completes_its_row():
     assert len(list_samples().samples) == 24
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "data",
     [
@@ -199,6 +205,7 @@ def test_older_scenario_names_the_import_which_takes_a_template_and_keeps_commen
     assert "# mine" in Path("s.yaml").read_text()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("template", "header", "line"),
     [
@@ -281,6 +288,7 @@ def count_cases():
     return len(samples), ill, len({sample.patient for sample in samples})
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("old", "new", "counts"),
     [
@@ -299,6 +307,7 @@ def test_corrected_own_table_stops_a_run_and_reaches_the_study_by_import(old, ne
     assert count_cases() == counts
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("stem", ["p2_0", "p12_0"], ids=["corrected", "added"])
 def test_changed_box_file_stops_a_run_and_reaches_the_study_by_import(stem):
     write("p{p}_{z}.png", range(13))
@@ -313,6 +322,7 @@ def test_changed_box_file_stops_a_run_and_reaches_the_study_by_import(stem):
     assert boxes.count([30, 24, 20, 16]) == 1
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("choice", "counts"), [("--keep", (24, 12, 5)), ("--replace", (24, 13, 6))]
 )
@@ -331,6 +341,7 @@ def test_edited_table_with_a_corrected_source_lists_the_rows_and_needs_a_choice(
     assert count_cases() == counts
 
 
+@pytest.mark.slow
 def test_edits_that_were_kept_survive_every_later_import():
     start_with_own_table()
     replace_text("s.csv", ",f5", ",f4")

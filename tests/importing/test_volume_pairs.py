@@ -24,6 +24,7 @@ def pair(root, **options):
     return [(row["file"], row["mask"]) for row in rows if row.get("mask")]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("image", "mask"),
     [
@@ -58,6 +59,7 @@ def test_several_folders_of_masks_need_a_choice(tmp_path):
     assert pair(tmp_path, labels=tmp_path / "lung_mask") == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("image", ["ct", slow("case_{}_IMG_CT")])
 def test_files_without_named_segments_are_separate_structures(tmp_path, image):
     for k in range(3):
@@ -73,6 +75,7 @@ def test_files_without_named_segments_are_separate_structures(tmp_path, image):
     assert sizes == np.bincount(labels.ravel())[1:].tolist()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("write_mask", [write_rtstruct, write_seg])
 def test_dicom_masks_in_another_folder_get_the_series_that_they_refer_to(tmp_path, write_mask):
     (tmp_path / "drawn").mkdir()
@@ -95,6 +98,7 @@ def test_volume_beside_dicom_files_gets_the_stated_mask(tmp_path):
     assert pair(tmp_path, files="small.nrrd", masks="b_seg.nrrd") == [("small.nrrd", "b_seg.nrrd")]
 
 
+@pytest.mark.slow
 def test_folders_of_visits_are_cases_of_one_group(tmp_path):
     hu, labels = make_volume(0)
     for k in range(12):

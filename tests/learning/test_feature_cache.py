@@ -115,6 +115,7 @@ def test_cached_features_equal_recomputed_features_at_every_depth(
     assert features.stats.computed == 67 * (model.layout.depth - 1)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("policy", [Head(), GradualUnfreezing(every=1)], ids=str)
 @pytest.mark.parametrize(
     "name", keep_fast(["compact", "squeezenet1_1_linear", "mobilenet_v3_small"], "compact")
@@ -163,6 +164,7 @@ def test_feature_cache_is_unused_when_all_layers_are_trained(model: FlatModule) 
     assert features.stats.computed == 0
 
 
+@pytest.mark.slow
 def test_feature_cache_is_invalidated_only_by_changes_to_frozen_layers(
     model: FlatModule,
 ) -> None:
@@ -193,6 +195,7 @@ def test_twins_with_same_frozen_layers_share_cached_features(
     assert features.stats.computed == 9 + 2 * 30
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("memory", [0, 0.1, 1000])
 def test_head_scores_a_cohort_in_one_call_whatever_is_cached(model: FlatModule, memory) -> None:
     cohort = blobs(150)
@@ -207,6 +210,7 @@ def test_head_scores_a_cohort_in_one_call_whatever_is_cached(model: FlatModule, 
     assert logits.equal(*list_logits(0))
 
 
+@pytest.mark.slow
 def test_feature_cache_evicts_least_recently_used_at_memory_limit(
     model: FlatModule,
 ) -> None:

@@ -120,6 +120,7 @@ def pairwise_area(given_logits: torch.Tensor, labels: torch.Tensor) -> float:
     return sum(areas) / len(areas)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("levels", [3, 10, 1000])
 def test_auroc_matches_torchmetrics(levels: int) -> None:
     from torchmetrics.functional.classification import binary_auroc

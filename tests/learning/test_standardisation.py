@@ -113,6 +113,7 @@ def test_feature_statistics_do_not_leak_single_patient_when_peer_resets_them(fil
     np.testing.assert_array_equal(ask(15), ask(16))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("secure", "is_shown"), [("null", True), ("{}", False)])
 def test_secure_aggregation_hides_feature_mean_of_late_joining_site(file, secure, is_shown):
     scenario = load_scenario(file, ["method=fedavg", f"secure_aggregation={secure}"])

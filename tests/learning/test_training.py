@@ -182,6 +182,7 @@ def test_local_training_does_not_mutate_input_weights_or_optimizer_state(
     assert all(np.array_equal(memory[name], before[name]) for name in before)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("training_config", [TRAINING_CONFIG, ADAM], ids=["sgd", "adam"])
 def test_two_rounds_with_kept_optimizer_state_match_one_long_round(
     model: FlatModule, start: Vector, training_config: TrainingConfig

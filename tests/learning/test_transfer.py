@@ -148,6 +148,7 @@ def test_fedbn_without_batch_norm_layers_equals_full_training() -> None:
     assert one.vector.tobytes() == two.vector.tobytes()
 
 
+@pytest.mark.slow
 def test_fedprox_with_larger_mu_stays_closer_to_initial_weights(
     model: FlatModule, start: np.ndarray
 ) -> None:

@@ -67,6 +67,7 @@ def vector(*values: float) -> Vector:
     return np.array(values, np.float32)
 
 
+@pytest.mark.quick_cases(1)
 @every
 @calm
 @given(scene=scenes(), data=st.data())
@@ -81,6 +82,7 @@ def test_aggregation_is_independent_of_update_order(
     assert list(weights) == list(again) == sorted({update.sender for update in updates})
 
 
+@pytest.mark.quick_cases(1)
 @every
 @calm
 @given(scene=scenes())

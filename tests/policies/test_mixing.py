@@ -48,6 +48,7 @@ def exponential_round(n: int, round: int) -> nx.DiGraph:
     return nx.DiGraph((f"t{i:03d}", f"t{(i + hop) % n:03d}") for i in range(n))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("policy", REGISTERED, ids=lambda policy: type(policy).__name__)
 @calm
 @given(graph=graphs())
@@ -72,6 +73,7 @@ def test_metropolis_matrix_is_symmetric_and_doubly_stochastic(graph: nx.Graph) -
     assert np.abs(weights.sum(axis=0) - 1).max() <= 1e-12
 
 
+@pytest.mark.slow
 @calm
 @given(graph=graphs(), data=st.data())
 def test_similarity_mixing_is_doubly_stochastic_and_isolates_zero_quality_twins(

@@ -35,6 +35,7 @@ def test_all_registered_peer_selection_policies_are_tested() -> None:
     }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("policy", EVERY, ids=lambda policy: type(policy).__name__)
 @calm
 @given(round=st.integers(0, 10_000), seed=st.integers(0, 2**31), me=st.sampled_from(NAMES))

@@ -24,6 +24,7 @@ def build(folder, empty, *, has_split=True):
     return build_federation(load_scenario(file))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("empty", "has_split"), [(0, True), (19, True), (0, False)])
 def test_single_image_without_a_box_is_used(tmp_path, empty, has_split):
     samples = build(tmp_path, [empty], has_split=has_split).catalogue.samples

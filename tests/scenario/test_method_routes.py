@@ -59,6 +59,7 @@ def has_closed_form_head(scenario: Scenario) -> bool:
     return bool(scenario.knowledge and scenario.knowledge.has_closed_form_head)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "method", keep_fast(METHODS, "gossip", "hybrid", "fedavgm", "gossip_universal")
 )
@@ -173,6 +174,7 @@ def test_live_run_trains_switched_method_without_early_stopping(tmp_path: Path) 
     assert (values["knowledge"], values["rounds"], values["stop"]) == (None, 30, None)
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("method", METHODS)
 def test_saved_scenario_gives_method_same_head(tmp_path: Path, method: str) -> None:
     file = write(tmp_path, **LDA)

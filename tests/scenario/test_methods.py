@@ -380,6 +380,7 @@ def test_unknown_method_error_includes_file_location(tmp_path: Path, value: Any)
         assert "s.yaml:" in caught.value.where
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize("is_switched", [False, True])
 @pytest.mark.parametrize(
     ("method", "keys", "training"),

@@ -95,6 +95,7 @@ def test_saved_scenario_pins_custom_model_code_and_reloads_from_run_folder(
         load_scenario(folder / "scenario.yaml")
 
 
+@pytest.mark.slow
 def test_load_scenario_does_not_execute_custom_model_code(beside: Path, write: Write) -> None:
     (beside / "my_nets.py").write_text("raise RuntimeError('runs')\n")
     scenario = load_scenario(write(model="my_nets:net"))

@@ -157,6 +157,7 @@ def find_places(federation: Federation) -> dict[str, tuple[str, str]]:
     return {row["file"]: (row["twin"], row["split"]) for row in rows}
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(("patients", "noise"), [("each", 2), ("none", 2), ("none", 0)])
 @pytest.mark.parametrize("place", [("a", "test"), ("b", "train"), ("a", "train"), ("", "unused")])
 def test_partition_that_separates_copies_is_used_with_a_note(

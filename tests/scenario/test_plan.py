@@ -343,6 +343,7 @@ def test_process_packing_assigns_all_twins_and_isolates_cloud_and_crashing_twins
     assert packing == "auto" or max(map(len, crews)) <= packing
 
 
+@pytest.mark.slow
 @given(twins=st.integers(3, 60), actors=st.integers(1, 6))
 def test_process_packing_colocates_ring_neighbours(twins: int, actors: int) -> None:
     topology = Ring(twins=twins).build(1)
@@ -454,6 +455,7 @@ def test_participant_factory_pickles_without_cache_or_pixels(
     assert len(pickle.dumps(recruiter)) < 50_000, "pixels stay where they are"
 
 
+@pytest.mark.slow
 def test_unpickled_factory_builds_twin_with_scanner_and_study_archive(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:

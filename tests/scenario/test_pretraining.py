@@ -76,6 +76,7 @@ def test_pretrained_model_is_downloaded_once_and_pinned_by_hash(
     assert caught.value.code == codes.INVALID_WEIGHTS
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", ["./tiny", "tiny/model.safetensors"])
 def test_local_pretrained_model_loads_without_hub_download(
     tmp_path: Path, downloads: list[str], name: str
@@ -91,6 +92,7 @@ def test_local_pretrained_model_loads_without_hub_download(
         pin_pretrained_model(load_scenario(resolved))
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(
     ("changes", "code"),
     [

@@ -95,6 +95,7 @@ def test_one_patient_cannot_decide_whether_the_test_set_is_drawn(tmp_path: Path)
         build(write_cohort(tmp_path / "one", "picture table", scans))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("folds", [3, "sites"])
 def test_private_folds_test_each_patient_once(tmp_path: Path, folds: object) -> None:
     data = write_patients(tmp_path / "ct")

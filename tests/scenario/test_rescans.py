@@ -164,6 +164,7 @@ def test_each_incident_changes_images_or_state_or_is_refused_or_noted(
             assert not np.array_equal(images, usual), name
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("kind", "step"), [("dicom", 60), ("pictures", 11), ("nifti", 60)])
 def test_offset_shifts_tissue_by_its_value(kind, step, sources, tmp_path):
     stored = read(build_federation(make_scenario(tmp_path, sources[kind])))

@@ -209,6 +209,7 @@ def test_entry_point_plugin_policy_loads_and_round_trips(write: Write, tmp_path:
     assert load_scenario(again) == scenario
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.usefixtures("outside")
 @pytest.mark.parametrize(
     ("codec", "code", "says"),

@@ -10,6 +10,7 @@ from PIL import Image
 from p2pftl.importing.starter.template import write_starter_scenario
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("side", "size"), [(64, 112), (112, 112), (113, None)])
 def test_generated_config_sets_model_input_size_only_for_small_images(
     tmp_path: Path, side: int, size: int | None

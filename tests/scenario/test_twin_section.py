@@ -114,6 +114,7 @@ def test_own_imagenet_weights_get_the_default_embedding(tmp_path: Path) -> None:
     assert scenario.for_twin("ct-02").model == load(tmp_path, model=model).model
 
 
+@pytest.mark.slow
 def test_error_in_own_network_names_its_twin(tmp_path: Path) -> None:
     twins = {"ct-03": {"model": {"use": "network.py:build", "width": "wide"}}}
     with pytest.raises(ScenarioError, match=r"twins\.ct-03\.model"):
@@ -157,6 +158,7 @@ def test_comparison_notices_a_twin_with_another_network_or_budget(
     assert len(describe_differences(changed, plain)) == 1
 
 
+@pytest.mark.slow
 def test_public_images_of_study_patients_are_refused(tmp_path: Path) -> None:
     file = write_unlike_scenario(tmp_path, data={"use": "images", "path": "study", "size": 32})
     for number, picture in enumerate(sorted((tmp_path / "public").iterdir())[:40]):

@@ -252,6 +252,7 @@ def test_restored_twin_reaches_identical_model_and_optimizer_state(rounds: int) 
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "aggregator", keep_fast(sorted(list_policies("aggregator")), "weighted_mean")
 )

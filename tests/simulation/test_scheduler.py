@@ -184,6 +184,7 @@ def test_scheduler_deadlock_error_names_blocked_twins() -> None:
 # ---------------------------------------------------------------------- the stream of events
 
 
+@pytest.mark.quick_cases(1)
 @PACES
 def test_scheduler_emits_events_sorted_by_time_and_twin(pace: Any, tmp_path: Path) -> None:
     events = simulate(make_faulty_run(pace=pace), tmp_path, shuffle=3).events
@@ -192,6 +193,7 @@ def test_scheduler_emits_events_sorted_by_time_and_twin(pace: Any, tmp_path: Pat
     )
 
 
+@pytest.mark.quick_cases(1)
 @PACES
 def test_scheduler_streams_events_instead_of_buffering_until_end(pace: Any, tmp_path: Path) -> None:
     """Not all at the end: the live view lives from it."""
@@ -206,6 +208,7 @@ def test_scheduler_streams_events_instead_of_buffering_until_end(pace: Any, tmp_
     assert max(held[: len(held) // 2]) < len(held) / 4
 
 
+@pytest.mark.quick_cases(1)
 @PACES
 @pytest.mark.parametrize("after", keep_fast([1, 7, 40, 90], 40))
 def test_interrupted_run_emits_prefix_of_full_event_stream(
@@ -268,6 +271,7 @@ def test_incident_timeline_converts_to_start_and_end_events() -> None:
 # ---------------------------------------------------------------------- crashes that were scripted
 
 
+@pytest.mark.quick_cases(1)
 @PACES
 def test_scripted_crash_does_not_degrade_run_and_all_twins_finish(
     pace: Any, tmp_path: Path
@@ -319,6 +323,7 @@ def test_crash_scheduled_after_twin_finishes_is_ignored(tmp_path: Path) -> None:
 # ---------------------------------------------------------------------- deaths that were not
 
 
+@pytest.mark.quick_cases(1)
 @PACES
 @pytest.mark.parametrize("shuffle", keep_fast(range(4), 0))
 def test_scheduler_restarts_dead_twin_and_marks_run_degraded(

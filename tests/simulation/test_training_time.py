@@ -45,6 +45,7 @@ def time_training(folder: Path, *overrides: str) -> tuple[Plan, dict[str, list[f
     return plan, seconds, events[-1].t
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("overrides", "passes"),
     [

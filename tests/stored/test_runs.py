@@ -42,6 +42,7 @@ def later_release(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_log, "__version__", LATER)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("release", RELEASES)
 def test_finished_run_opens_with_its_values_and_stays_unchanged(
     release: str, tmp_path: Path
@@ -62,6 +63,7 @@ def test_finished_run_opens_with_its_values_and_stays_unchanged(
     assert stored["digest"] in (folder / "report.html").read_text()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("release", RELEASES)
 def test_model_gives_the_scores_of_its_release(release: str, tmp_path: Path) -> None:
     folder = unpack_release(release, tmp_path, "project")
@@ -118,6 +120,7 @@ def test_finished_run_is_extended_twice_from_its_checkpoint(release: str, tmp_pa
     assert {key: now[key] for key in losses} == pytest.approx(losses, ROUNDING)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RESUMABLE)
 def test_stopped_run_refuses_corrected_labels(release: str, tmp_path: Path) -> None:
     folder = unpack_release(release, tmp_path, "project")
@@ -128,6 +131,7 @@ def test_stopped_run_refuses_corrected_labels(release: str, tmp_path: Path) -> N
     assert read_tree(folder) == before
 
 
+@pytest.mark.slow
 def test_stopped_run_keeps_its_split_also_when_it_is_resumed_with_its_scenario(
     tmp_path: Path,
 ) -> None:
@@ -138,6 +142,7 @@ def test_stopped_run_keeps_its_split_also_when_it_is_resumed_with_its_scenario(
     assert list_losses(folder / "stopped-skewed") == pytest.approx(expected, ROUNDING)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("release", RELEASES)
 def test_comparison_opens_and_its_runs_have_the_stored_scores(release: str, tmp_path: Path) -> None:
     folder = unpack_release(release, tmp_path, "project")
@@ -161,6 +166,7 @@ def test_comparison_is_repeated_without_losing_a_run(release: str, tmp_path: Pat
     assert [row["mean"] for row in read_rows(folder / "both/summary.csv")][:2] == scores[:2]
 
 
+@pytest.mark.slow
 def test_comparison_takes_no_run_of_0_7_0_whose_split_has_changed(tmp_path: Path) -> None:
     folder = unpack_release("0.7.0", tmp_path, "project")
     scenario = load_scenario(folder / "study.yaml", ["data.split=one_class", "topology.twins=4"])

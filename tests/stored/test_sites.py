@@ -46,6 +46,7 @@ def list_models(printed: str) -> list[tuple[str, str]]:
     return re.findall(r"ct-01 +(\w{16}) .*?accuracy +([\d.]+)", printed)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("folder", ["site", "backup"])
 def test_private_site_keeps_spent_epsilon_and_withdrawal(
     release: str, folder: str, tmp_path: Path
@@ -70,6 +71,7 @@ def test_private_site_adds_a_new_federation_to_what_it_has_spent(
     assert 4 < float(spent) <= 6  # two Gaussian releases compose to less than their sum
 
 
+@pytest.mark.slow
 def test_sealed_table_whose_patients_may_be_guesses_is_refused_but_allows_a_withdrawal(
     tmp_path: Path,
 ) -> None:
@@ -80,6 +82,7 @@ def test_sealed_table_whose_patients_may_be_guesses_is_refused_but_allows_a_with
     assert "left out 1 image" in call(home, "site withdraw ID-8")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("folder", ["site", "backup"])
 def test_receiving_site_keeps_studies_models_and_withdrawal(
     release: str, folder: str, tmp_path: Path

@@ -44,6 +44,7 @@ def imported_again(tmp_path: Path) -> Path:
     return folder
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", ["named", "copies", "boxes"])
 @pytest.mark.parametrize("release", RELEASES)
 def test_guessed_groups_stay_together_and_are_no_patients(
@@ -54,6 +55,7 @@ def test_guessed_groups_stay_together_and_are_no_patients(
     assert count_group_sizes(catalogue) == {2: 29, 1: 1}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("release", RELEASES)
 def test_table_of_masks_keeps_its_stated_patients(release: str, tmp_path: Path) -> None:
     folder = open_table(release, tmp_path, "masks")
@@ -65,6 +67,7 @@ def test_table_of_masks_keeps_its_stated_patients(release: str, tmp_path: Path) 
     )
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("release", RELEASES)
 def test_coco_file_keeps_its_boxes(release: str, tmp_path: Path) -> None:
     coco = json.loads((open_table(release, tmp_path, "boxes") / "boxes.coco.json").read_text())
@@ -72,6 +75,7 @@ def test_coco_file_keeps_its_boxes(release: str, tmp_path: Path) -> None:
     assert len(coco["annotations"]) == len(coco["images"])
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("option", ["", "--keep", "--replace"])
 def test_deleted_row_returns_as_excluded_and_originals_are_kept(
     option: str, tmp_path: Path
@@ -96,6 +100,7 @@ def test_patients_that_the_user_has_corrected_are_asked_about(tmp_path: Path) ->
     assert read_tree(folder) == before
 
 
+@pytest.mark.slow
 def test_patients_that_the_user_has_typed_stay_stated(tmp_path: Path) -> None:
     folder = unpack_release(GUESSING, tmp_path, "tables")
     rows = read_rows(folder / "named.csv")
@@ -104,12 +109,14 @@ def test_patients_that_the_user_has_typed_stay_stated(tmp_path: Path) -> None:
     assert list_samples(folder, "named").group == "patient"
 
 
+@pytest.mark.slow
 def test_template_replaces_the_guess_without_a_question(tmp_path: Path) -> None:
     folder = unpack_release(GUESSING, tmp_path, "tables")
     call(folder, "import named.yaml --files {label}/{patient}_{id}.png")
     assert list_samples(folder, "named").group == "patient"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("answer", ["stated", "guessed"])
 @pytest.mark.parametrize("name", ["named", "boxes"])
 def test_guess_that_a_later_import_has_left_is_refused_until_the_user_answers(
@@ -129,6 +136,7 @@ def test_guess_that_a_later_import_has_left_is_refused_until_the_user_answers(
         )
 
 
+@pytest.mark.slow
 def test_copies_that_a_later_import_has_left_become_split_groups(imported_again: Path) -> None:
     with pytest.raises(DataError, match="E337"):
         list_samples(imported_again, "copies")

@@ -85,6 +85,7 @@ def test_huge_or_impossible_graph_gives_one_error(
     assert resource.getrlimit(resource.RLIMIT_AS) == limit
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "topology",
     [

@@ -108,6 +108,7 @@ def test_link_randomness_depends_only_on_seed_and_message_id() -> None:
     assert len(others) == 8
 
 
+@pytest.mark.slow
 def test_link_loss_duplication_and_jitter_match_configured_values() -> None:
     w = simulated_network(
         link=Link(latency=1, bandwidth=1e9, jitter=2, loss=0.2, duplication=0.1, timeout=0)
@@ -214,6 +215,7 @@ def test_message_retries_stop_on_timeout_or_sender_outage() -> None:
     assert send(simulated_network(CutLink((A, B), 10, 18), link=link), 10.0) == "cut"
 
 
+@pytest.mark.slow
 def test_retries_turn_message_loss_into_delay() -> None:
     w = simulated_network(link=Link(latency=0.25, bandwidth=1e9, loss=0.2))
     delays = [send(w, 0.0, size=0, seq=seq) for seq in range(4000)]

@@ -82,6 +82,7 @@ def test_uplink_is_own_setting_or_default_or_fastest_link() -> None:
     assert list(map(network.find_uplink, (A, B, "cloud"))) == [7, 8, 9]
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     st.lists(st.tuples(st.floats(0, 20), st.sampled_from([B, C, D]), st.integers(0, 1000))),

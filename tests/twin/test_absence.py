@@ -85,7 +85,7 @@ RETURNS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.quick_cases(1)
 @cross(absence={name: name for name in RETURNS}, method={name: name for name in METHODS})
 def test_returning_twin_undoes_no_training_and_contributes_again(
     method: str, absence: str, tmp_path: Path
@@ -118,7 +118,7 @@ def test_asynchronous_twin_that_joins_takes_the_model_of_its_peers(tmp_path: Pat
     assert min(merge.t for merge in merges if "ct-04" in merge.weights) > first.t + 0.5
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.quick_cases(1)
 @each_method
 def test_twin_that_leaves_costs_one_deadline_at_most(method: str, tmp_path: Path) -> None:
     keys = {"topology": Complete(twins=4).build(1), "rounds": 6}
@@ -135,6 +135,7 @@ def test_silent_sender_of_one_way_link_is_awaited_twice(tmp_path: Path) -> None:
     assert [one.round for one in outcome.of(events.Merged) if one.missing] == [0, 1]
 
 
+@pytest.mark.quick_cases(2)
 @each_method
 def test_twin_that_leaves_by_round_keeps_its_last_model(method: str, tmp_path: Path) -> None:
     run = build_run(method, rounds=4, absent_rounds={"ct-04": [(2, math.inf)]})
@@ -155,7 +156,7 @@ STRAGGLERS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(1)
 @cross(case={name: name for name in STRAGGLERS}, method={name: name for name in METHODS})
 def test_slow_twin_contributes_even_if_it_misses_every_deadline(
     method: str, case: str, tmp_path: Path
@@ -191,6 +192,7 @@ def test_late_training_enters_exactly_one_mean(method: str, tmp_path: Path) -> N
     assert outcome.vectors["ct-01"][4] == pytest.approx(len(trainings) / 5, abs=1e-3)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("rule", [GeometricMedian(), slow(NearestNeighbourMixing())])
 @pytest.mark.parametrize("absence", ["join", "two neighbours join", "by round"])
 def test_robust_twin_with_enough_neighbours_returns_without_undoing_training(
@@ -248,6 +250,7 @@ def test_twin_cut_off_from_cloud_by_round_returns_after_one_round(tmp_path: Path
     assert [mean.round for mean in means if "ct-04" not in mean.twins] == [2, 3, 4, 5]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("overrules", [False, True])
 def test_hybrid_twin_without_cloud_contributes_through_its_neighbours(
     overrules: bool, tmp_path: Path
@@ -326,6 +329,7 @@ def test_returning_twin_sends_nothing_until_a_partner_is_drawn_for_it(
     assert outcome.vectors["ct-01"].sum() == pytest.approx(ROUNDS)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("every", [1, 3, 4])
 def test_absent_hybrid_twin_takes_a_model_only_just_before_it_returns(
     every: int, tmp_path: Path
@@ -337,7 +341,7 @@ def test_absent_hybrid_twin_takes_a_model_only_just_before_it_returns(
     assert outcome.vectors["ct-04"].sum() == pytest.approx(ROUNDS)
 
 
-@pytest.mark.quick_cases(5)
+@pytest.mark.quick_cases(1)
 @each_method
 def test_roles_of_a_twin_that_is_absent_by_round_are_events(method: str, tmp_path: Path) -> None:
     outcome = simulate(build_run(method, rounds=6, absent_rounds={"ct-04": [(1, 4)]}), tmp_path)
@@ -386,6 +390,7 @@ def test_robust_hybrid_on_lossy_links_keeps_as_much_training_as_its_worse_part(
     assert kept["hybrid"] > min(kept["gossip"], kept["fedavg"]) - 1
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("rule", [WeightedMean(), NearestNeighbourMixing()], ids=["mean", "nnm"])
 def test_robust_cloud_leaves_twins_their_newer_models_only_if_gossip_is_robust(
     rule: Any, tmp_path: Path
@@ -404,6 +409,7 @@ def test_training_of_exactly_the_deadline_is_not_late_whenever_it_begins(began: 
     assert can_be_late(settings, 0.700001)
 
 
+@pytest.mark.slow
 def test_name_of_the_run_changes_no_event(tmp_path: Path) -> None:
     run = build_run("hybrid")
     short, long = (replace(run, settings=replace(run.settings, run="n" * k)) for k in (1, 40))

@@ -70,6 +70,7 @@ class Scripted(Pull):
         return {"accuracy": self.accuracies[round], "confusion": [[self.images]]}
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("accuracies", "images", "best"),
     [

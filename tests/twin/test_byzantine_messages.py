@@ -84,7 +84,7 @@ def test_own_codec_may_reuse_the_array_that_it_has_sent(tmp_path: Path) -> None:
     np.testing.assert_equal(simulate(four(codec=Reusing()), tmp_path / "own").vectors, expected)
 
 
-@pytest.mark.quick_cases(10)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("kind", "changes", "code"),
     [
@@ -230,6 +230,7 @@ def test_single_attacker_cannot_make_honest_twins_skip_rounds(
     assert {sender for sender, _ in list_accusations(outcome)} <= {ATTACKER}
 
 
+@pytest.mark.quick_cases(1)
 @cross(
     topology={"complete": Complete(twins=6), "ring": Ring(twins=6)},
     cloud={"no cloud": None, "cloud": WITH_CLOUD},

@@ -137,6 +137,7 @@ def test_sleeping_twins_finish_although_a_process_dies(tmp_path: Path, victim: s
         assert rounds == dict.fromkeys(outcome.vectors, 8)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("keys", "sleeps"),
     [

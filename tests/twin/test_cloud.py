@@ -81,7 +81,7 @@ def Uneven(name: str, seed: int, rate: float) -> Pull:  # noqa: N802 (a task)
 # ---------------------------------------------------------------------- the policy alone
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.quick_cases(1)
 @every
 @calm
 @given(first=uploads(), then=uploads(), data=st.data())
@@ -112,6 +112,7 @@ def test_server_aggregation_is_order_independent_and_does_not_mutate_inputs(
         memory = reply.memory
 
 
+@pytest.mark.quick_cases(1)
 @every
 @calm
 @given(first=uploads(), then=uploads())

@@ -82,7 +82,7 @@ def run_exchange(exchange: type[RelayExchange], folder: Path, **keys: Any) -> Ou
     return simulate(run, folder)
 
 
-@pytest.mark.quick_cases(5)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("exchange", [MeanExchange, NegatedExchange])
 @pytest.mark.parametrize("absence", ABSENCES)
 def test_returning_twin_undoes_no_training_and_contributes_again(
@@ -95,6 +95,7 @@ def test_returning_twin_undoes_no_training_and_contributes_again(
     assert not outcome.of(events.MergeRejected)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("absence", ABSENCES)
 def test_relay_example_calls_no_returning_twin_an_attacker(absence: str, tmp_path: Path) -> None:
     line = Line(twins=4).build(1)

@@ -77,7 +77,7 @@ def live(tmp_path: Path) -> Iterator[RunRound]:
         yield run_round
 
 
-@pytest.mark.quick_cases(5)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("driver", ["simulated", "restored", "live"])
 @pytest.mark.parametrize(
     ("rounds", "withholds", "retracts"),

@@ -26,6 +26,7 @@ each_mean = pytest.mark.parametrize(
 SLOW = {"seconds_per_sample": 0.1, "task": Clock}  # a training takes 1 s
 
 
+@pytest.mark.quick_cases(1)
 @each_mean
 def test_rounds_after_an_outage_take_as_long_as_before(aggregator: Any, tmp_path: Path) -> None:
     outage = Outage("ct-02", 3.0, 9.0)
@@ -37,7 +38,7 @@ def test_rounds_after_an_outage_take_as_long_as_before(aggregator: Any, tmp_path
     assert read_clocks(outcome) == pytest.approx(dict.fromkeys(run.names, 16), abs=0.25)
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.quick_cases(1)
 @each_mean
 @pytest.mark.parametrize("graph", [Complete(twins=6), Ring(twins=6)], ids=["complete", "ring"])
 @pytest.mark.parametrize("absent", [2, 3])

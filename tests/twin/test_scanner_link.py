@@ -94,6 +94,7 @@ def test_twin_evaluation_sees_newly_arrived_studies(tmp_path: Path) -> None:
     assert last.metrics["accuracy"] == select_events(outcome, facts.StudiesArrived)[-1].held / 8
 
 
+@pytest.mark.slow
 def test_device_log_entries_are_emitted_once_in_order_without_gaps(outcome: Outcome) -> None:
     for twin in FOUR.names:
         entries = [
@@ -402,6 +403,7 @@ def watered(made: Ward) -> SimulatedScannerLink:
     return device_link
 
 
+@pytest.mark.slow
 def test_undetected_hu_drift_shifts_training_images() -> None:
     misleading = {
         "ct-02": (

@@ -104,7 +104,7 @@ def dwindle(run: Toy) -> tuple[Matrix, float, Outcome]:
 # matrix
 
 
-@pytest.mark.quick_cases(7)
+@pytest.mark.quick_cases(2)
 @every_graph
 @pytest.mark.parametrize(
     "mixing",
@@ -328,7 +328,7 @@ def test_gossip_preserves_mean_while_waiting_for_unresponsive_cloud(run: Toy, wa
     )
 
 
-@pytest.mark.quick_cases(4)
+@pytest.mark.quick_cases(1)
 @cross(
     pace=registered("pace"),
     aggregator=registered("aggregator"),
@@ -467,6 +467,7 @@ DIRECTED = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @cross(
     case=DIRECTED,
     pace=paces(5.0) | {"synchronous": Synchronous(5.0, catch_up=False)},
@@ -533,7 +534,7 @@ def test_push_sum_stays_bounded_when_one_twin_is_50_times_faster(
 ROOM = {"one_peer_exponential": topologies.Complete(twins=6)}
 
 
-@pytest.mark.quick_cases(11)
+@pytest.mark.quick_cases(2)
 @cross(
     2, pace=registered("pace"), aggregator=registered("aggregator"), partners=registered("partners")
 )
@@ -607,6 +608,7 @@ def test_network_partition_blocks_gossip_and_twins_reach_consensus_after_healing
     assert {event.lost for event in outcome.of(facts.MessageSent)} == {"", "partition"}
 
 
+@pytest.mark.quick_cases(1)
 @cross(aggregator=registered("aggregator"), pace=paces(2.0))
 def test_nan_updates_are_rejected_by_neighbours_and_run_continues(
     aggregator: str, pace: Any, tmp_path: Path

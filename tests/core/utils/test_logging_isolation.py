@@ -42,6 +42,7 @@ assert logging.getLogger("p2pftl").propagate
 """
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "configuration",
     ["logging.basicConfig(level=10)", "logging.root.addHandler(logging.StreamHandler())"],

@@ -201,6 +201,7 @@ def limit_file_size(size: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("room", [2**16, 2**21])  # too little for an entry, and for a cohort
 def test_decode_cache_raises_on_full_disk_even_when_skipping_bad_files(
     source: Dicom, cache: Path, room: int

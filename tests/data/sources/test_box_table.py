@@ -74,6 +74,7 @@ def test_skipping_invalid_box_drops_its_whole_dicom_slice(tmp_path: Path) -> Non
     assert len(read_all(replace(source, broken="skip"))) == 2
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_turned", [False, True])
 def test_boxes_keep_their_physical_position_when_dicom_slices_are_resized(
     tmp_path: Path, is_turned: bool

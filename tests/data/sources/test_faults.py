@@ -123,6 +123,7 @@ def write_volumes(root: Path, header: str, sound_line: str, faulty_line: str) ->
     return table(root, "\n".join([header, *lines]))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("line", "code", "kept"),
     [
@@ -139,6 +140,7 @@ def test_invalid_rows_in_volume_label_table_are_listed_and_skippable(
     assert count_faults_and_kept_samples(source, code) == (2, kept)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("cells", "code"), [("mask.nii,lung", "E333"), ("gone.nii,", "E301"), ("mask.nii", "E334")]
 )

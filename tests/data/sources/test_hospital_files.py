@@ -437,6 +437,7 @@ def test_series_filter_selects_matching_dicom_series(
 # --- the notes reach the user
 
 
+@pytest.mark.slow
 def test_data_warnings_appear_in_terminal_summary_and_report(tmp_path: Path) -> None:
     root = write_studies(tmp_path / "d", 8)
     save(make_slice(HU * 0, 1, number=2), root / os.fsdecode(b"blank\xff"))

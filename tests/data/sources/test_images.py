@@ -327,6 +327,7 @@ def test_image_source_rejects_missing_empty_or_single_class_folder(tmp_path: Pat
     catch_image_error(lambda: Images(manifest=str(tmp_path / "no.csv")).list_samples({}, 0), "E301")
 
 
+@pytest.mark.slow
 def test_fuzzed_image_file_raises_only_data_error(tmp_path: Path) -> None:
     outcomes: Counter[str] = Counter()
     for kind in ("PNG", "JPEG", "TIFF", "BMP", "WEBP"):

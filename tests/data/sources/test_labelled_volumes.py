@@ -79,6 +79,7 @@ def test_cached_volumes_are_listed_and_read_without_opening_image_files(
     assert {path.name for path in opened if path.is_relative_to(tmp_path)} == {"labels.csv"}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("change", ["voxel", "position", "slice"])
 def test_volume_modified_after_listing_raises_and_changes_checksum(
     tmp_path: Path, change: str

@@ -53,6 +53,7 @@ def assert_two_images_are_faulty(root):
     assert len(list_boxes(root, broken="skip")[0]) == len(PICTURES) - 2
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("key", "changes"),
     [

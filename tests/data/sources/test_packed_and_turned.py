@@ -107,6 +107,7 @@ def write_coco(file: Path, orientation: int, drawn_on: str, width: int = 32) -> 
     return CocoBoxes(str(file.parent), str(file.with_suffix(".json")), size=64)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("suffix", ["png", "jpg", slow("tif")])
 @pytest.mark.parametrize("drawn_on", ["upright", "stored"])
 def test_coco_boxes_follow_exif_rotation_or_raise_when_ambiguous(

@@ -48,6 +48,7 @@ def write_files(folder: Path) -> None:
     write_nifti(folder / SECRET / "masks" / "GTV.nii", (MASK == 2).astype(np.float32), "PIR")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "write",
     [

@@ -278,7 +278,7 @@ def test_structure_excluded_by_manifest_does_not_overwrite_other_labels(tmp_path
     assert read.note(VoxelOutcome.UNCHECKED) == "lesion 18 of 18"
 
 
-@pytest.mark.quick_cases(8)
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("contours", "size", "fate", "counts"),
     [
@@ -349,6 +349,7 @@ def test_oversized_dicom_seg_frames_are_cropped_with_warning(tmp_path: Path) -> 
     assert read.note(VoxelOutcome.OUTSIDE) == "lesion 512 of 2,560"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("slices", "spacing"), [(9, (3, 3, 3)), (8, (1.5, 3, 3)), (8, (3, 1.5, 1.5))]
 )

@@ -18,6 +18,7 @@ from tests.support.data.mask_pictures import write_volume
 READER = CaseReader({}, automatic_masks=False)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("room", "expected"), [(0, 1), slow(1.99, 1), (2, 2), slow(3.5, 3), slow(100, 4)]
 )

@@ -60,6 +60,7 @@ def test_dicom_resampling_preserves_sphere_shape_and_position(tmp_path: Path, na
     assert [word in told for word in ("tilted", "uneven")] == ["tilted" in name, "uneven" in name]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("name", AXES)
 def test_nifti_resampling_preserves_sphere_shape_and_position(tmp_path: Path, name: str) -> None:
     files = find_volume(tmp_path / "ct.nii", scan_nifti(AXES[name]))

@@ -34,7 +34,7 @@ def write_perfect_prediction(data: Path) -> dict[str, str]:
     ]
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("suffix", ["png", "tif"])
 @pytest.mark.parametrize(
     "encode",
@@ -58,6 +58,7 @@ def test_perfect_prediction_equals_the_mask_picture(
         np.testing.assert_array_equal(found.convert("RGB"), given.convert("RGB"))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("encode", [np.array([0, 255, 255], np.uint8).take, with_palette])
 def test_perfect_prediction_has_the_colours_of_a_gif_mask(tmp_path: Path, encode: Any) -> None:
     data = write_pictures(tmp_path / "data", "images/{}.jpg", "masks/{}.gif", encode)

@@ -116,6 +116,7 @@ def test_written_nifti_mask_aligns_with_source_volume(tmp_path: Path, name: str)
         check_with_itk(written["mask"], SimpleITK.ReadImage(file))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", keep_fast(SERIES, "supine"))
 def test_written_seg_and_nifti_masks_align_with_source_dicom_series(
     tmp_path: Path, name: str

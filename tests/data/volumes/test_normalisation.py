@@ -99,6 +99,7 @@ def test_fixed_window_on_mixed_scales_always_advises_per_image(tmp_path: Path) -
     assert all("per_image" in note for note in about_values[1:])
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("convert", "is_normalised"),
     [

@@ -24,6 +24,7 @@ def add_images(count: int, study: int = 0, **elements: Any) -> list[Dataset]:
     return slices
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("count", "changes", "is_volume"),
     [
@@ -48,6 +49,7 @@ def test_volume_finder_drops_stray_slices_and_skips_series_with_second_stack(
     assert any("left out" in note or "skipped" in note for note in finder.format_notes())
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("missing", "state"), [(0, "complete"), (1, "incomplete")])
 def test_received_series_completeness_check_ignores_overview_image(
     tmp_path: Path, missing: int, state: str

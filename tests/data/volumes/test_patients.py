@@ -24,7 +24,7 @@ def write_table(root: Path, image: str, patients: str) -> str:
     return str(root / "table.csv")
 
 
-@pytest.mark.quick_cases(7)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_private", [False, True])
 @pytest.mark.parametrize("has_masks", [False, True])
 @pytest.mark.parametrize(

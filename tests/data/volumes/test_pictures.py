@@ -44,7 +44,7 @@ def make_source(path: Path, **keys: Any) -> Volumes:
     return cast(Volumes, import_source(path, options, structures={"a": "1", "b": "2"}, **keys))
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("image", "mask"),
     [
@@ -83,6 +83,7 @@ def shuffle_palette(mask: Any) -> Image.Image:
     return with_palette(order[mask], COLOURS[order.argsort()])
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("suffix", "encode", "errors"),
     [
@@ -242,6 +243,7 @@ def test_slices_of_a_patient_are_grouped_by_their_names(tmp_path: Path, name: st
     ]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("tint", "is_lost"), [((59, -30, 0), True), ((0, 0, 0), False)])
 def test_colour_that_is_lost_is_a_warning_that_names_the_guide(
     tmp_path: Path, tint: tuple[int, ...], is_lost: bool
@@ -281,6 +283,7 @@ def test_classes_with_masks_are_segmented_only_on_request(tmp_path: Path) -> Non
     )
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "layout", ["p{half}/ROLE/{rest}.png", "ROLE/p{half}/{rest}.png", "p{half}_ROLE/{rest}.png"]
 )
@@ -338,6 +341,7 @@ def test_colour_that_jpeg_has_faded_is_no_further_label(tmp_path: Path) -> None:
     assert [*found.names.values()] == ["#0000ff"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("direction", [1, -1], ids=["dark first", "bright first"])
 def test_masks_of_the_best_jpeg_quality_with_own_palettes_give_one_structure(
     tmp_path: Path, direction: int

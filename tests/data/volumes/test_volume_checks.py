@@ -41,6 +41,7 @@ def list_volumes(folder: Path, volumes: list[np.ndarray], **keys: Any) -> Any:
     return source.list_samples({}, 0)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     "name", ["0..1", "z-scores", "a mask", "HU + 1024", "HU + 1024 with padding"]
 )

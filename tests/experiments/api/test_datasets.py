@@ -133,6 +133,7 @@ def collate_pictures(items: list[tuple[Image.Image, int]]) -> Any:
     return default_collate([(np.array(picture), label) for picture, label in items])
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("shape", "convert"),
     [
@@ -304,6 +305,7 @@ def test_repeated_items_stay_together_and_copies_in_a_given_test_set_are_a_warni
     assert finding.level.name == "WARNING"
 
 
+@pytest.mark.slow
 def test_rows_of_a_table_that_are_also_tested_are_a_warning_unless_equal_by_chance() -> None:
     measured = torch.randn(40, 6, generator=torch.Generator())
     labels = torch.arange(40) % 2

@@ -75,6 +75,7 @@ def test_model_factory_backbone_is_not_mutated_and_must_match_on_resume() -> Non
         p2pftl.run(run.path, rounds=2, model=build, data=make_sites(3))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "model",
     [

@@ -62,6 +62,7 @@ def read_numbers(result: p2pftl.Run, split: str) -> dict[str, tuple[float, float
     return {name: (one[split]["largest"], one[split]["items"]) for name, one in twins.items()}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("settings", "keys", "expected"),
     [
@@ -155,6 +156,7 @@ def train(network: nn.Module, loader: Any, round: object = None) -> None:
         optimizer.step()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("drop_last", [False, slow(True)])
 @pytest.mark.parametrize("keys", [{"train": train}, {"training": {"optimizer": "sgd", "lr": 0.1}}])
 def test_fedavg_without_validation_equals_a_plain_script(
@@ -245,7 +247,7 @@ def change_running_mean(network: nn.Module) -> float:
     return network[1].running_mean.sum()
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "change",
     [
@@ -305,6 +307,7 @@ def test_named_numbers_of_train_reach_curves_summary_report_and_trackers() -> No
     assert any("epsilon" in point.name and point.value == 4 for point in points)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("returned", [{"name": "text"}, {"losses": torch.ones(2)}, {1: 2}, (1, 2)])
 def test_train_that_returns_other_than_numbers_is_refused(returned: object) -> None:
     with pytest.raises(P2pftlError, match="E140"):
@@ -320,6 +323,7 @@ def draw(seed: int) -> Tensor:
     return torch.randn(8, generator=torch.Generator().manual_seed(seed))
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     "make_item",
     [

@@ -221,6 +221,7 @@ def test_transfer_policy_freezes_layers_and_their_statistics_in_an_own_loop() ->
     assert not torch.cat(RECORDS).any()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("has_backbone", [False, True])
 def test_run_names_the_feature_cache_only_if_frozen_layers_fill_it(
     has_backbone: bool,
@@ -339,7 +340,7 @@ def keep_twice(network: nn.Module, loader: Any, round: TrainingRound) -> None:
         round.keep(one)
 
 
-@pytest.mark.quick_cases(5)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("changes", "error"),
     [
@@ -399,6 +400,7 @@ class WithStep(Net):
     def training_step(self, batch: Any, index: int) -> None: ...
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("model", [WithStep, lambda: nn.Sequential(WithStep())])
 def test_training_step_is_refused_unless_the_user_gives_a_training_function(model: Any) -> None:
     start = partial(p2pftl.run, model=model, data=make_sites(), rounds=1, report=False)

@@ -120,7 +120,7 @@ def run_network(network: nn.Module, out: Path, **keys: Any) -> p2pftl.Run:
     )
 
 
-@pytest.mark.quick_cases(4)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("has_evaluate", [True, slow(False)], ids=["evaluate", "classifier"])
 @pytest.mark.parametrize(
     "build", [Plain, Tied, Buffers, TwoNetworks, make_float64, make_bfloat16, slow(make_peft)]
@@ -153,6 +153,7 @@ def test_trained_network_has_the_keys_and_types_of_the_given_one(
     assert any("float64" in one.text for one in run.findings) == (kind == torch.float64)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("keys", [{"train": train}, slow({})], ids=["own loop", "built-in loop"])
 @pytest.mark.parametrize("build", [ExtraState, make_weight_norm])
 def test_network_with_unusual_state_trains_and_comes_back(

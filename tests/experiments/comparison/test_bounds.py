@@ -112,6 +112,7 @@ def test_pooled_baseline_matches_total_samples_seen_when_training_by_epochs(
     )
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("steps", [1, 5, 12, 40])
 def test_pooled_baseline_step_count_best_matches_total_samples_seen(
     method: Scenario, steps: int

@@ -17,6 +17,7 @@ from tests.support.scenario.scenario_files import write
 RATES = {"a": {"training": {"lr": 0.1}}, "b": {"training": {"lr": 0.2}}}
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize(
     ("keys", "options", "pair"),
     [

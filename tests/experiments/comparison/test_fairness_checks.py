@@ -31,6 +31,7 @@ def at(folder: Path, *changes: str) -> FairnessConditions:
     return get_fairness_conditions(compile_plan(load_scenario(file, changes)))
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -50,7 +51,7 @@ def test_fairness_check_ignores_differences_in_federation_method(
     assert describe_differences(at(tmp_path, *changes), at(tmp_path)) == []
 
 
-@pytest.mark.quick_cases(7)
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("changes", "said"),
     [

@@ -191,6 +191,7 @@ def test_comparison_progress_shows_table_and_eta_on_terminal(bad: list[RunSpec])
     assert "1 of 2 runs, 0:00, about 0:03 left" in " ".join(shown.split())
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [

@@ -150,6 +150,7 @@ def test_evaluate_reproduces_study_level_metrics_without_leaking_patient_ids(
 TASKS = ("multilabel", "regression", "segmentation", "detection")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("task", keep_fast(TASKS, *TASKS[:2]))
 def test_evaluate_reproduces_run_metrics_for_each_task_type(
     task: str, pictures: Path, tmp_path: Path
@@ -166,6 +167,7 @@ def test_evaluate_reproduces_run_metrics_for_each_task_type(
         assert low is None or low <= value <= high
 
 
+@pytest.mark.slow
 def test_evaluate_fallback_interval_matches_task_specific_interval(
     pictures: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -77,6 +77,7 @@ def test_detections_are_not_merged_across_slices_without_position(
     assert [row["x mm"] for row in predict_files(model, [tmp_path], tmp_path).rows] == [None] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spheres", [PLANTED, slow(())])
 def test_dicom_structured_report_has_roi_per_detection_and_quarantine_label(
     model: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spheres: tuple

@@ -189,6 +189,7 @@ def test_model_for_large_patches_reproduces_the_outputs_of_its_run(tmp_path: Pat
     assert model.self_check_difference == pytest.approx(0, abs=1e-5)
 
 
+@pytest.mark.slow
 def test_predicted_masks_align_with_nifti_and_dicom_input(tmp_path: Path) -> None:
     highdicom, nibabel = pytest.importorskip("highdicom"), pytest.importorskip("nibabel")
     for seed in range(6):
@@ -268,6 +269,7 @@ def test_documented_inference_snippet_works_without_p2pftl_installed(
     assert theirs == {n: pytest.approx(ours[f"p({n})"][0], abs=1e-5) for n in ("clear", "lesion")}
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings(
     "ignore::DeprecationWarning", "ignore::FutureWarning", "ignore::UserWarning"
 )

@@ -200,6 +200,7 @@ def test_dp_auroc_is_in_model_card_and_planning_warns_of_small_test_set(
     assert evaluation["auroc"][1] > 0.5
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     "changes",
     [

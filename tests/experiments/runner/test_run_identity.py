@@ -209,6 +209,7 @@ def test_comparison_runs_again_after_each_correction_and_keeps_the_earlier_resul
     assert "a variable that net:make uses" in call(folder, COMPARE)
 
 
+@pytest.mark.slow
 def test_module_behind_the_import_in_a_python_object_blocks_a_resume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -116,6 +116,7 @@ def test_quote_text_keeps_non_ascii_letters_readable() -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_consent_screen_warns_of_malicious_members_only_if_backbone_is_shared(
     sites_folder: Path,
 ) -> None:
@@ -159,6 +160,7 @@ def test_every_outgoing_field_has_description_for_consent_screen() -> None:
     assert kinds <= collect(outgoing.MESSAGE_VALUES)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("method", ["gossip_exact", "fedavg"])
 def test_consent_screen_describes_secure_aggregation_messages(
     sites_folder: Path, method: str
@@ -169,6 +171,7 @@ def test_consent_screen_describes_secure_aggregation_messages(
     assert "whatever the code" not in shown
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "keys",
     [

@@ -153,6 +153,7 @@ def test_declining_experiment_on_terminal_asks_for_confirmation_even_if_named(jo
         assert get_present(joined, "south").decisions.is_declined == (typed == "yes")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--experiment=lung", slow("--yes")])
 def test_declining_proposed_extension_keeps_site_in_current_experiment(
     joined: Path, option: str

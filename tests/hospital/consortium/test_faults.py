@@ -120,6 +120,7 @@ def test_standby_node_resumes_when_system_date_is_corrected(
     assert not years
 
 
+@pytest.mark.slow
 def test_new_consent_supersedes_consent_dated_in_future(sites_folder: Path) -> None:
     make(sites_folder, name="lung")
     agree(sites_folder)

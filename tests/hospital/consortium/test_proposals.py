@@ -154,6 +154,7 @@ def test_approving_experiment_proposal_does_not_trust_replaced_member_keys(joine
     assert list_members(joined, "south") == {"north", "south"}
 
 
+@pytest.mark.slow
 def test_approving_experiment_proposal_does_not_restore_removed_member(joined: Path) -> None:
     fingerprint = propose(joined)
     carry(joined)

@@ -48,6 +48,7 @@ def test_key_renewal_and_migration_preserve_spent_privacy_budget_and_data_split(
     check_that_nothing_is_forgotten()
 
 
+@pytest.mark.slow
 def test_key_renewal_replaces_all_public_keys_and_preserves_pseudonyms(sites_folder: Path) -> None:
     def look() -> tuple[set[bytes], str]:
         site = open_site(sites_folder / "south/site")
@@ -80,6 +81,7 @@ def test_key_renewal_fails_without_site_secret_or_while_node_runs(sites_folder: 
     assert site.make_card() == card
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["keys", slow("address")])
 def test_confirming_new_relay_keys_or_address_requires_federation_file(
     sites_folder: Path, change: str

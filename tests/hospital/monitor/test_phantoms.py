@@ -135,6 +135,7 @@ def test_phantom_failure_in_second_protocol_quarantines_scanner(tmp_path: Path) 
     assert "first: 80 kV" in state.get("lifecycle.reason")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "site",
     [
@@ -211,6 +212,7 @@ def test_pending_phantom_scan_is_evaluated_after_restart(tmp_path: Path) -> None
     assert took(tmp_path / "out", [], at(0.4)).get("qa.status") == "pass"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("second", "status"), [(0.0, "pass"), slow(4.0, "fail")])
 def test_phantom_file_check_uses_repeat_scan_to_confirm_or_clear_warning(
     tmp_path: Path, second: float, status: str

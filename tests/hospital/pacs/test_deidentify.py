@@ -74,6 +74,7 @@ def plant_canaries(data: Dataset, depth: int) -> None:
         plant_canaries(item, depth - 1)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("syntax", [ExplicitVRLittleEndian, ImplicitVRLittleEndian, RLELossless])
 def test_deidentification_removes_identifiers_from_files_and_logs(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, syntax: Any

@@ -89,6 +89,7 @@ def test_patient_withdrawal_without_id_issuer_applies_to_all_issuers(bench: Benc
     assert list_patients(bench) == []
 
 
+@pytest.mark.slow
 def test_withdrawal_keeps_masks_of_other_patient_with_same_id(tmp_path: Path) -> None:
     east = make_series(study=1, IssuerOfPatientID="EAST")
     masks = [make_mask("rtstruct", east, ["liver"], tmp_path / "in") for _ in range(2)]
@@ -165,6 +166,7 @@ def test_predictions_are_withheld_while_patient_identity_correction_is_partial(
     assert [{key: one.get(key) for key in right} for one in answer(bench)] == [right] * 2
 
 
+@pytest.mark.slow
 def test_patient_id_correction_during_inference_discards_prediction(bench: Bench) -> None:
     bench.receive(make_series())
     bench.work()
@@ -181,6 +183,7 @@ def test_pending_patient_id_correction_blocks_sending_of_prediction(bench: Bench
     Outbox(bench.store, link, 100, lambda *_: None, threading.Event()).process_pending(1)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "later",
     [
@@ -226,6 +229,7 @@ def test_study_reassigned_to_withdrawn_patient_is_deleted(
     assert list_files(bench.store.studies) == list_files(bench.store.identified) == []
 
 
+@pytest.mark.slow
 def test_reassigned_study_survives_withdrawal_of_former_patient(bench: Bench) -> None:
     for patient in ("A", "B", "C"):
         bench.receive(make_series(PatientID=patient))
@@ -284,6 +288,7 @@ def test_rejection_note_deletes_images_and_unsent_predictions(bench: Bench, stat
     assert bench.outcomes.get("rejected_answer", 0) == (state == "sent")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_note_first", [True, False])
 @pytest.mark.parametrize(("title", "left"), [("113001", 2), ("113000", 3)])  # 113000: Of Interest
 def test_only_rejected_images_are_dropped_in_any_order_of_arrival(

@@ -61,6 +61,7 @@ def test_received_series_completes_after_idle_timeout_and_ignores_duplicates(ben
     assert (scanner.quality, scanner.is_out_of_service) == (1, False)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("elements", "status", "outcome"),
     [
@@ -179,6 +180,7 @@ def test_late_transfer_abort_is_ignored_after_series_was_resent(bench: Bench) ->
     assert bench.work() == WHOLE
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("answers", [ANSWERS, None])
 def test_late_slice_reopens_completed_series(tmp_path: Path, answers: Any) -> None:
     with open_bench(tmp_path, answers=answers) as bench:

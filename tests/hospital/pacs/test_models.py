@@ -110,6 +110,7 @@ def test_regression_model_with_lower_error_replaces_deployed_model(
     assert get_scores(logged_store, farther) == (23.5, 3.5, False)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("case", ["no patients", "one class", "not a number", slow("no AUROC")])
 def test_model_is_not_deployed_without_usable_validation_score(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, case: str
@@ -127,6 +128,7 @@ def test_model_is_not_deployed_without_usable_validation_score(
     assert (get_scores(logged_store, last)[0] is None) == (case == "not a number")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("case", ["classes", "window", "damage"])
 def test_incompatible_or_corrupt_deployed_model_is_replaced(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, case: str
@@ -198,6 +200,7 @@ def test_deployed_model_loads_after_federation_folder_is_deleted(
     assert [one.name for one in logged_store.store.models.rglob("backbone-*")] == [backbone]
 
 
+@pytest.mark.slow
 def test_model_cleanup_keeps_recent_pinned_and_rollback_models(
     logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:

@@ -90,6 +90,7 @@ def test_resent_prediction_keeps_same_uid(bench: Bench, state: str) -> None:
     assert (len(answer(bench)), list_answers(bench)) == (1, before)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("change", ["model", "originals"])
 def test_resent_prediction_gets_new_uid_when_model_or_source_files_changed(
     bench: Bench, change: str

@@ -41,6 +41,7 @@ def begin_sending(bench: Bench, slices: Sequence[Dataset]) -> Association:
     return association
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("is_enhanced", [False, True])
 @pytest.mark.parametrize(
     ("heights", "state"),

@@ -297,7 +297,7 @@ def test_sensitivity_holds_for_many_dirty_cohorts_live_and_simulated(
     check_sensitivity(Bench(tmp_path, layout), examples, ["simulated", *MODES])
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("layout", "mode", "fault"),
     [
@@ -351,6 +351,7 @@ def test_overwritten_accession_numbers_remove_none_of_their_six_owners(tmp_path:
     assert Bench(tmp_path, "dicom accessions").measure_overwrite(["foreign study"] * 6) < 1e-9
 
 
+@pytest.mark.slow
 def test_property_fails_if_the_seal_ignores_the_content_of_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -411,6 +412,7 @@ def test_coco_image_is_left_out_if_a_box_changes_and_ignores_a_late_box(tmp_path
     assert describe(bench.reload()) == describe(sealed)[1:]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("layout", "old", "new"),
     [
@@ -472,6 +474,7 @@ def add_first_line(table: bytes, patient: bytes) -> bytes:
     return b"\n".join([header, first.replace("ü1".encode(), patient), first, *rest])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["picture table", slow("dicom table"), slow("masked volumes")])
 def test_table_edit_after_the_seal_changes_no_other_patient(tmp_path: Path, layout: str) -> None:
     bench = Bench(tmp_path, layout)
@@ -526,6 +529,7 @@ def test_property_fails_if_one_study_decides_the_pooling_of_all(
     assert (Bench(tmp_path, "picture table").measure_change("sealed", ["two labels"]) or 0) > 2
 
 
+@pytest.mark.slow
 def test_property_fails_if_institutions_divide_a_patient(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -54,6 +54,7 @@ def test_privacy_ledger_releases_each_patient_once_per_federation_across_twins(s
     assert release(site, "one", make_cohort(range(10)), epsilon=1, twin="b") == 1
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("cost", "federations"),
     [({"epsilon": 3}, 6), ({"epsilon": 5}, 2), ({"epsilon": 8, "delta": 1e-4}, 1)],
@@ -160,6 +161,7 @@ def test_non_private_release_exhausts_patient_privacy_budget(site: Site) -> None
     assert release(site, "three", make_cohort(range(6)), epsilon=0.1) == 2
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("damage", ["delete", "folder", "empty", "half", "tail", "other site"])
 @pytest.mark.parametrize("has_copy", [True, False])
 def test_missing_or_corrupt_privacy_ledger_is_detected(

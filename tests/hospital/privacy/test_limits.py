@@ -105,6 +105,7 @@ def test_site_check_warns_when_keyed_hash_draws_no_test_patient(tmp_path: Path) 
     assert "privacy budget: epsilon 8 for each patient; nothing spent" in result.output
 
 
+@pytest.mark.slow
 def test_privacy_check_counts_exhausted_patients_and_fails_when_none_remain(tmp_path: Path) -> None:
     init(tmp_path, named=True)
     assert join(tmp_path, "site", "service", **PRIVATE).exit_code == 0

@@ -221,6 +221,7 @@ def test_decline_before_any_roster_ends_a_fixed_run_only_if_no_sum_is_possible(
     assert [scheduler.should_give_up(now, progress) for now in (0, 121)] == [False, ends]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("changes", "declined", "ends"),
     [

@@ -128,6 +128,7 @@ def test_site_that_declines_during_training_sends_no_model(
     assert list_events(tmp_path, events.MessageSent) == []
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("reader", ["dicom", "labelled_volumes"])
 def test_withdrawal_from_dicom_folder_matches_exactly_the_patient_id(
     tmp_path: Path, reader: str

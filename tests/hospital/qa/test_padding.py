@@ -37,6 +37,7 @@ def outside_circle(side: int, radius: float, shift: float = 0) -> np.ndarray:
     return np.hypot(y - shift, x) > radius
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(("value", "marked"), PADDINGS)
 def test_phantom_measurement_ignores_pixel_padding(
     tmp_path: Path, value: int, marked: bool

@@ -85,6 +85,7 @@ FAULTS: dict[str, Callable[[Drawing], object]] = {
 }
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_water_phantom_with_scanner_artefacts_is_recognised_and_exceeds_limits(fault: str) -> None:
     drawing = Drawing().water()
@@ -95,6 +96,7 @@ def test_water_phantom_with_scanner_artefacts_is_recognised_and_exceeds_limits(f
     assert abs(values["mean"]) > 5 or values["unif"] > 5 or values["ring"] > 1
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("roll", "mirror", "offset", "fov"), [(0, 1, 0, 280), (7, -1, 30, 280), (183, 1, -10, 185)]
 )

@@ -54,6 +54,7 @@ def test_phantom_qa_refuses_scan_of_low_contrast_module(
         check_series(tmp_path, [Drawing(fov=fov).disc(100, shell_hu).disc(core_mm, core_hu)])
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(("wall_hu", "water_hu"), [(220, 90), (30, -90), (-70, 20), (20, 20)])
 def test_water_phantom_with_miscalibrated_ct_numbers_fails_qa(
     tmp_path: Path, wall_hu: int, water_hu: int
@@ -149,6 +150,7 @@ def test_plain_slice_beside_acr_phantom_inserts_is_not_taken_for_uniformity_modu
     assert [*check_series(tmp_path, [Drawing().acr(), Drawing().disc(100, 0)])] == ["ACR module 1"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("levels", "slices", "status"),
     [((40, 0, 25), 1, "pass"), ((0, 40), 1, "pass"), ((0, -20), 2, "fail"), ((30, 12), 2, "fail")],
@@ -189,6 +191,7 @@ def test_phantom_scan_without_time_of_day_is_logged_on_its_study_date(
     assert [exam.t for exam in read_exam_doses(load_twin_log(tmp_path, "siemens-1"))] == [day]
 
 
+@pytest.mark.slow
 def test_phantom_scans_of_different_days_in_one_dicom_study_get_separate_qa_results(
     tmp_path: Path,
 ) -> None:

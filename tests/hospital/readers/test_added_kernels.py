@@ -38,6 +38,7 @@ def test_user_defined_ct_kernel_is_used_for_labels_and_series_selection(tmp_path
     assert len(by_name.list_samples({}, 0).samples) == 6
 
 
+@pytest.mark.slow
 def test_user_defined_ct_kernel_appears_in_qa_protocol_name(tmp_path: Path) -> None:
     (file,) = phantom(tmp_path / "in", 0)
     data = dcmread(file)

@@ -61,6 +61,7 @@ def test_unexpected_parser_error_rejects_only_affected_file(
     assert [result.outcome for result in take(tmp_path / "out", files)] == ["E311", "report"]
 
 
+@pytest.mark.slow
 def test_ingest_rejects_dicom_decompression_bomb(tmp_path: Path) -> None:
     meta = encode({}, DEFLATED).partition(DEFLATED.encode())
     (tmp_path / "a").write_bytes(meta[0] + meta[1] + zlib.compress(bytes(65 * 2**20), 1, -15))

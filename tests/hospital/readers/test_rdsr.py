@@ -97,6 +97,7 @@ def test_dose_report_parser_drops_and_reports_value_with_unknown_unit(tmp_path: 
     assert [has_parts(odd, "113824", "unit") for odd in found.odd_values] == [True]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("value", [SECRET, "-4", "11912", "1e9", "nan", "1_0"])
 def test_dose_report_parser_drops_and_reports_invalid_numeric_value(
     tmp_path: Path, value: str

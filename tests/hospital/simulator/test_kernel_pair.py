@@ -43,6 +43,7 @@ def test_sharpening_of_a_very_soft_kernel_is_left_out(tmp_path):
     assert not kernels["B70f"].gain_from
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     "fault",
     [{"other_seed": 50}, {"ConvolutionKernel": "B70f"}, {"SliceThickness": 1}, {"PatientID": "2"}],

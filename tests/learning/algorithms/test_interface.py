@@ -93,6 +93,7 @@ def test_resumed_run_with_custom_algorithm_equals_uninterrupted_run(
     assert p2pftl.run(tmp_path / "cut", quiet=True).summary["digest"] == whole.summary["digest"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("method", ["fedavg", "gossip"])
 def test_custom_algorithm_sends_declared_values_but_no_local_state_or_personal_head(
     method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -194,6 +195,7 @@ def test_assigning_to_parameter_dict_in_algorithm_hook_raises_type_error(tmp_pat
         play_round(build_twin(write_algorithm(tmp_path, AFTER + "context.parameters['w'] = 0")))
 
 
+@pytest.mark.slow
 def test_zero_grad_and_assigning_grad_or_data_in_algorithm_hooks_work_as_in_pytorch(
     tmp_path: Path,
 ) -> None:

@@ -27,6 +27,7 @@ def list_patient_seeds(source: SyntheticSource, seed: int) -> set[int]:
     return {source.build_render_spec(sample, scanner, seed).seed for sample in samples}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", [name for name in list_policies("data") if "synthetic" in name])
 def test_synthetic_sources_cannot_generate_pretraining_patients(name: str) -> None:
     recipe = load_scenario(SCENARIO)

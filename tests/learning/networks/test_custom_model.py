@@ -92,6 +92,7 @@ def refusal(chosen: CustomModelSpec) -> str:
     return str(caught.value)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("policy", [Full(), Head(), BodyOnly()], ids=lambda policy: type(policy))
 def test_custom_network_trains_like_equivalent_built_in_network(policy: Transfer) -> None:
     built_in, custom = build_model(ModelSpec(), 2, 1), build_model(spec("compact"), 2, 1)

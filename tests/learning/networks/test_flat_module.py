@@ -100,6 +100,7 @@ def compute_loss(module: nn.Module, images: Tensor) -> Tensor:
     return torch.stack([part.square().mean() for part in iterate_tensors(module(images))]).sum()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", NETWORKS)
 def test_twins_sharing_one_module_train_as_with_separate_modules(name: str) -> None:
     build, size = NETWORKS[name]

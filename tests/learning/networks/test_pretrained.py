@@ -51,6 +51,7 @@ def refusal(spec: PretrainedSpec) -> ScenarioError:
     return caught.value
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "architecture",
     keep_fast(["test_resnet", "test_vit", "caformer_s18"], "test_resnet", "test_vit"),
@@ -61,6 +62,7 @@ def test_last_layer_embedding_matches_timm(tmp_path: Path, architecture: str) ->
     assert_close(embed(hub.pin_folder(tmp_path / "m", embedding="last")), scale(expected))
 
 
+@pytest.mark.slow
 def test_embedding_with_fewer_levels_is_prefix_of_full_embedding(tmp_path: Path) -> None:
     hub.save_timm_model(tmp_path / "m")
     spec = hub.pin_folder(tmp_path / "m")
@@ -70,6 +72,7 @@ def test_embedding_with_fewer_levels_is_prefix_of_full_embedding(tmp_path: Path)
     assert refusal(replace(spec, levels=99)).where == "model.levels"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("architecture", ["test_resnet", "test_vit", "test_efficientnet"])
 def test_last_blocks_of_truncated_backbone_train_from_cached_features(
     tmp_path: Path, architecture: str
@@ -180,6 +183,7 @@ def test_pretrained_model_gets_one_input_channel_per_ct_window(tmp_path: Path) -
 RANGES = ((-1350, 150), (-160, 240), (-200, 800))
 
 
+@pytest.mark.slow
 def test_volume_embedding_concatenates_mean_and_max_over_slices(tmp_path: Path) -> None:
     hub.save_timm_model(tmp_path / "m")
     spec = hub.pin_folder(tmp_path / "m")
@@ -189,6 +193,7 @@ def test_volume_embedding_concatenates_mean_and_max_over_slices(tmp_path: Path) 
     assert_close(embed(replace(spec, volume_slices=3), volumes), expected)
 
 
+@pytest.mark.slow
 def test_pretrained_model_parameter_vector_excludes_frozen_layers(tmp_path: Path) -> None:
     hub.save_timm_model(tmp_path / "m")
     spec = hub.pin_folder(tmp_path / "m")
@@ -214,6 +219,7 @@ def test_pretrained_model_instances_share_memory_of_frozen_layers(tmp_path: Path
     assert first.flat.data_ptr() != second.flat.data_ptr()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("damage", ["missing", "not finite", "extra"])
 @pytest.mark.parametrize("library", keep_fast(["timm", "transformers"], "timm"))
 def test_pretrained_model_rejects_missing_extra_or_non_finite_weights(
@@ -271,6 +277,7 @@ TORCHVISION = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", keep_fast(TORCHVISION, "shufflenet_v2_x0_5"))
 def test_last_layer_embedding_matches_torchvision(tmp_path: Path, name: str) -> None:
     plain = torchvision.models.get_model(name)

@@ -80,6 +80,7 @@ def list_changed(model: FlatModule, transfer: Transfer) -> set[str]:
     return {key for key, t in model.module.state_dict().items() if not t.equal(before[key])}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("ending", ["softmax", "sigmoid", "clamped", "in evaluation", "functional"])
 def test_network_returning_probabilities_is_rejected_when_task_needs_logits(ending: str) -> None:
     spec = name(ending=ending)

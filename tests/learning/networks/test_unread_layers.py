@@ -31,6 +31,7 @@ def list_dead_tensors(network: FlatModule) -> list[str]:
     return dead + [name for name in network.statistics if name.rpartition(".")[0] not in used]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "transfer",
     [
@@ -55,7 +56,7 @@ def test_no_transfer_policy_computes_or_trains_the_unread_stage(
     assert any("layer3" in name for name in transfer.plan(0, network.layout).shared)
 
 
-@pytest.mark.quick_cases(5)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("levels", [None, 1, 2])
 @pytest.mark.parametrize("architecture", ["test_vit", "test_convnext", "test_efficientnet"])
 def test_vector_holds_exactly_the_parameters_that_the_head_reads(

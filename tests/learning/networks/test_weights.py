@@ -60,6 +60,7 @@ def test_weights_file_without_head_is_accepted(tmp_path: Path) -> None:
     assert len(build_model(ModelSpec(weights=path), 2, 0).to_vector())
 
 
+@pytest.mark.slow
 def test_mismatched_weights_file_error_names_differing_keys(tmp_path: Path) -> None:
     assert "missing stem.0.weight" in refusal(
         ModelSpec(weights=saved(tmp_path / "a.safetensors", {"stem.0.weight": None}))
@@ -107,6 +108,7 @@ def test_malformed_safetensors_file_is_rejected(tmp_path: Path, content: bytes) 
     assert "readable" in refusal(ModelSpec(weights=str(path)))
 
 
+@pytest.mark.slow
 def test_unknown_pretrained_weights_name_is_rejected() -> None:
     assert "IMAGENET1K_V1?" in refusal(ModelSpec("resnet18", "IMAGENET1K_V9"))
     assert "backbone compact" in refusal(ModelSpec("compact", "IMAGENET1K_V1"))

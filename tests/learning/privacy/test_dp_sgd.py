@@ -100,6 +100,7 @@ def test_dp_noise_is_reproducible_only_when_seeded() -> None:
     assert len(set(draws)) == 4
 
 
+@pytest.mark.slow
 def test_dp_sgd_uses_poisson_sampling_of_patients(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[int] = []
     monkeypatch.setattr(

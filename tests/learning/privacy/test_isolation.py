@@ -130,6 +130,7 @@ def test_one_patient_changes_dp_sgd_step_by_clip_norm_whatever_the_network(
     assert np.linalg.norm(change) == pytest.approx(CLIP, rel=0.01)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("network", ["BatchMoments", "NormWithoutRunningStatistics"])
 def test_private_embeddings_ignore_other_patients_if_no_layer_is_cached(network: str) -> None:
     everyone, others = (embed_patients(network, first).embeddings for first in (0, 1))
@@ -156,6 +157,7 @@ def test_private_run_reads_no_features_that_another_run_cached(
     assert loaded == [0, 0, len(cohort)]
 
 
+@pytest.mark.slow
 def test_network_that_squeezes_its_batch_keeps_its_embeddings_under_privacy() -> None:
     squeezed, plain = (embed_patients(name, 0) for name in ("Squeezing", "PlainNetwork"))
     np.testing.assert_array_equal(squeezed.embeddings, plain.embeddings)

@@ -73,6 +73,7 @@ def test_server_optimizers_use_plain_mean_for_batch_norm_statistics(policy: Coor
     assert {float(model[3]) for model in answers(policy, 4)} == {7.0}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("has_data", [True, False], ids=["private head", "live server"])
 def test_server_optimizer_starts_from_the_twins_initial_model(
     tmp_path: Path, has_data: bool

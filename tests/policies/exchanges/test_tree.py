@@ -176,6 +176,7 @@ def test_tree_aggregation_finishes_when_partial_sum_of_child_is_rejected(tmp_pat
     assert find_end(outcome, others) < (LAST_ATTEMPT + 2) * DEADLINE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dead", ["root", slow("relay"), slow("leaf")])
 @pytest.mark.parametrize(
     "moments",

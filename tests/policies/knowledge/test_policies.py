@@ -130,6 +130,7 @@ def test_kl_loss_does_not_backpropagate_to_teacher() -> None:
 # ---------------------------------------------------------------------- Def-KT
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("keep", ["received", "own"])
 def test_mutual_learning_matches_plain_pytorch_reference(
     pair: tuple[FlatModule, FlatModule], keep: str
@@ -206,6 +207,7 @@ def test_mutual_learning_samples_one_teacher_per_round(
     assert set(drawn) == {one.vector.tobytes() for one in three}
 
 
+@pytest.mark.slow
 def test_distillation_and_mutual_learning_are_deterministic(
     pair: tuple[FlatModule, FlatModule],
 ) -> None:
@@ -265,6 +267,7 @@ def apart(model: FlatModule, student: Vector, teacher: Vector) -> float:
     return float(compute_kl_loss(compute_logits(model, teacher), compute_logits(model, student)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", [Distil(), slow(Distil(weight=2, temperature=1))], ids=repr)
 def test_distillation_reduces_kl_to_teacher_more_than_local_training(
     policy: DistillationPolicy, pair: tuple[FlatModule, FlatModule]
@@ -304,6 +307,7 @@ def test_distillation_ignores_mixing_weight_of_single_teacher(
     assert all(np.allclose(way, ways[0], atol=1e-6) for way in ways)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     "backbone", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small", "resnet18"]
 )

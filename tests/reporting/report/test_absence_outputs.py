@@ -40,6 +40,7 @@ def test_live_state_is_absent_while_the_others_train(run: CliResult) -> None:
     assert not is_absent[-1]
 
 
+@pytest.mark.quick_cases(1)
 def test_progress_lines_name_the_absent_twin_and_its_return(run: CliResult) -> None:
     assert re.search(r"round \d/8: .*ct-04 absent(?s:.*)ct-04 is back", run.out)
 

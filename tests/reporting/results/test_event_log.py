@@ -71,6 +71,7 @@ def test_aborted_resume_leaves_event_log_unchanged(tmp_path):
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [before]
 
 
+@pytest.mark.slow
 def test_event_log_keeps_all_written_events_after_sigkill(tmp_path):
     code = (
         "import os, sys; sys.path.insert(0, sys.argv[2])\nfrom pathlib import Path; from"

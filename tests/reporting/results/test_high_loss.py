@@ -69,6 +69,7 @@ def test_high_loss_with_a_small_view_advises_more_context(tmp_path: Path) -> Non
     assert "data.spacing" in text
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("setting", ["task.patch=[40,48]", "data.spacing=[1,2,2]"])
 def test_high_loss_with_the_whole_slice_in_view_advises_more_rounds(
     tmp_path: Path, setting: str
@@ -85,6 +86,7 @@ def test_low_loss_or_unfinished_run_gets_no_warning(
     assert not list_warnings(tmp_path, loss, status=status)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("balance", [0, 0.3, 1])
 @pytest.mark.parametrize(("found", "is_warned"), [(0.9, False), (0.001, True)])
 def test_verdict_on_a_prediction_does_not_depend_on_the_balance(

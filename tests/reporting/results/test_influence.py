@@ -190,7 +190,7 @@ def test_partition_that_never_heals_is_named_although_all_were_heard(
     assert tracker.find_groups() == [list(NAMES[2:]), list(NAMES[:2])]
 
 
-@pytest.mark.quick_cases(5)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("unit", ["seconds", "rounds"])
 @pytest.mark.parametrize("method", ["gossip", "tree", "secure tree", slow("custom exchange")])
 @pytest.mark.parametrize(

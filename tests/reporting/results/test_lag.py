@@ -111,6 +111,7 @@ LAGGING_RUNS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("case", LAGGING_RUNS)
 def test_run_with_lost_messages_names_exactly_the_models_that_lack_training(
     case: str, tmp_path: Path

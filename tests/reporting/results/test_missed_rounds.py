@@ -17,6 +17,7 @@ from tests.support.reporting.toy_state import build_run_state
 from tests.support.toys import simulate, toy
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [

@@ -231,6 +231,7 @@ def test_tube_failure_triggers_replacement_and_new_qa_baseline():
     assert state.get("qa.baseline.n") == 20
 
 
+@pytest.mark.slow
 def test_simulated_tube_fails_from_wear_without_scheduled_fault():
     rules = SimulationConfig(workload=PatientWorkload(exams=40), wear=TubeConstants(eta_s=8e3))
     device = simulate_device(120, rules=rules)
@@ -303,6 +304,7 @@ def test_twin_state_does_not_expose_simulator_ground_truth_offset():
     assert device.log.state.get("calibration.offset_hu") is None
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("kind", "params"),
     [

@@ -94,6 +94,7 @@ def test_photon_starvation_clamps_noise_and_flags_image():
     assert centre == pytest.approx([clamped, clamped], rel=0.05)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("kernel", "frequency"),
     [("soft", 0.276), ("standard", 0.350), ("bone", 0.550), ("lung", 0.501)],

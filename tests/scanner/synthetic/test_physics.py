@@ -116,6 +116,7 @@ def tissues():
     return found
 
 
+@pytest.mark.slow
 def test_iodine_contrast_increases_at_lower_tube_voltage(tissues):
     """Bae, Radiology 2010; 256: 32: about 26, 30 and 40 HU per mg/ml at 120, 100 and 80 kV."""
     enhancement = {kvp: hu[0] - 44 for kvp, hu in tissues.items()}

@@ -171,6 +171,7 @@ _plain = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(_plain)
 def test_yaml_dump_and_parse_round_trip(value: object) -> None:
     assert parse_yaml(dump_yaml({"a": value}), "f").value == {"a": value}

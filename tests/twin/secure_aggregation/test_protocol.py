@@ -58,6 +58,7 @@ def list_sums(outcome: Outcome, twin: str = "ct-02") -> list[object]:
     ]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("method", "topology"),
     [("tree", Line(twins=5)), ("tree", Exponential(twins=8)), ("cloud", None)],

@@ -363,6 +363,7 @@ def test_random_message_headers_are_rejected(body: bytes) -> None:
     assert code(wrapped(body, SIZE)) in {"E404", "E412"}
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=150)
 @given(key=st.sampled_from(list(WIRE_TYPES)), value=plain_values)
 def test_fuzzed_message_header_fields_raise_no_unexpected_exception(key: str, value: Any) -> None:

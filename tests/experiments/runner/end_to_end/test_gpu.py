@@ -123,6 +123,7 @@ def test_nondeterministic_gpu_layer_trains_with_warning(folder: Path) -> None:
         run_on("cuda", folder, OWN)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "allocate",
     [

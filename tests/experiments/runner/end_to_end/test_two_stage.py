@@ -195,6 +195,7 @@ def test_pretraining_run_is_saved_and_linked_from_target_summary_and_report(
     )
 
 
+@pytest.mark.slow
 def test_docs_list_every_source_task_key_of_run_summary(run_target: CliResult) -> None:
     (row,) = (
         row

@@ -34,6 +34,7 @@ def test_simulated_scanners_are_sites_if_unlike_and_without_label_skew(
     assert build_federation(scenario).twins_are_sites == expected
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("split", ["site", "iid"])
 def test_partition_table_has_sites_only_if_its_original_split_had(split, tmp_path):
     settings = describe_scenario(write_sites(tmp_path, signal=9, patients=20))

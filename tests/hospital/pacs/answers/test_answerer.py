@@ -128,6 +128,7 @@ def test_pacs_inference_does_not_cache_identifiable_images(
     assert answer_all(logged_store) == [*{*tmp_path.rglob("*")} - before]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("limit", "flag"), [(1e9, "no"), (1e-9, "yes")])
 def test_dicom_report_flags_out_of_distribution_input(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, limit: float, flag: str
@@ -399,6 +400,7 @@ def test_prediction_failure_log_omits_exception_message(
     assert (logged_store.list_states(), SECRET in logged_store.lines[0]) == (["failed"], False)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("change", ["DELETE FROM series", "UPDATE series SET state = 'open'"])
 def test_prediction_is_discarded_when_series_changes_during_inference(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, change: str

@@ -54,6 +54,7 @@ def test_missed_disease_is_noticed_in_90_percent_of_streams() -> None:
     assert share_stopped(FAILING[MISSED_DISEASE.format(100)], 50) >= 0.9
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize("name", [name for name in FAILING if "ill validation" not in name])
 def test_failure_of_each_task_is_noticed_after_it_begins(name: str) -> None:
     assert share_stopped(FAILING[name], 3) > 0.5

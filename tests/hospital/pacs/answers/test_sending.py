@@ -299,6 +299,7 @@ def test_pacs_check_fails_when_unreachable_or_result_formats_unsupported(
         check_destination(pacs.describe())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
 def test_prediction_service_sends_result_for_received_series_to_pacs(
     logged_store: LoggedStore,

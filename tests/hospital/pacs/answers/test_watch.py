@@ -100,6 +100,7 @@ def test_contradicted_pinned_model_stops_until_labels_are_corrected(
     assert label(logged_store, range(100, 160), agrees=True) == (model.hash, True)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("agrees", [True, False])
 def test_detector_that_marks_every_scan_stops_only_if_the_label_table_contradicts_its_scores(
     logged_store: LoggedStore, model: Trained, tmp_path: Path, agrees: bool
@@ -169,6 +170,7 @@ def test_deleting_the_good_record_of_an_unvalidated_model_lifts_no_stop(
     assert label(logged_store, [], agrees=True)[0] == ""
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("value", "named"), [(1e-30, "lesion"), (1.0, "clear")])
 def test_validation_recall_is_measured_at_threshold_of_the_answers(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, value: float, named: str

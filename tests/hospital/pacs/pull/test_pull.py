@@ -295,6 +295,7 @@ def test_pacs_pull_marks_series_with_corrupt_image_incomplete(rig: Rig) -> None:
     assert rig.list_series() == [("incomplete", 1)]
 
 
+@pytest.mark.quick_cases(1)
 def test_node_predicts_on_pushed_studies_but_not_on_pulled_studies(rig: Rig) -> None:
     rig.settings = replace(rig.settings, quiet_seconds=0.1)
     sent, _ = rig.add("sent", 0), rig.add("pulled", 1)

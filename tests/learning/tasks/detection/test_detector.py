@@ -67,6 +67,7 @@ def test_detection_rejects_dataset_without_boxes() -> None:
         Detection().fit_to_data(64, lambda: squares(4).select([3]))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "model",
     [
@@ -87,6 +88,7 @@ def test_detector_backbone_has_no_unused_parameters(model: ModelSpec) -> None:
     assert all(gradient.isfinite().all() for gradient in gradients)
 
 
+@pytest.mark.slow
 def test_detector_backbone_matches_timm_feature_maps_and_rejects_vit(tmp_path: Path) -> None:
     theirs = save_timm_model(tmp_path / "cnn").eval()
     body = build(pin_folder(tmp_path / "cnn")).module.body

@@ -40,6 +40,7 @@ def run_with_encoder(folder: Path, **changes: Any) -> CliResult:
     return run_locally(write_scenario(folder, scenario | changes), out=folder / "run")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", ["resnet18", "squeezenet1_1", slow("mobilenet_v3_small")])
 @pytest.mark.parametrize("context", [0, 2])
 def test_built_in_backbone_gives_logits_for_each_pixel(name: Any, context: int) -> None:

@@ -84,6 +84,7 @@ def test_optimizer_state_carries_over_to_the_next_round() -> None:
     assert {float(n) for key, n in warm.optimizer_state.items() if key.endswith("/step")} == {4}
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(
     "transfer", [Full(), Head(), FedPer(), BodyOnly(), FedBN(), GradualUnfreezing()]
 )
@@ -100,6 +101,7 @@ def test_segmentation_updates_only_parameters_selected_by_transfer_policy(
     assert task.workload(0, CurrentData()).shared == plan.shared
 
 
+@pytest.mark.slow
 def test_segmentation_training_improves_dice_and_writes_preview_image(tmp_path: Path) -> None:
     task = build(training_config=replace(FAST, steps=40), preview=tmp_path / "ct-01-found.png")
     start = task.initial_parameters()

@@ -304,6 +304,7 @@ def test_figures_command_writes_selected_figures_and_formats(run, figures, tmp_p
     }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("options", "words"),
     [

@@ -62,6 +62,7 @@ def test_report_uses_singular_nouns_for_count_of_one(tmp_path):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.charts
 def test_html_report_contains_all_sections_in_under_400_kb(tmp_path):
     text = write_report(save(tmp_path / "run"))
@@ -148,6 +149,7 @@ def test_report_marks_run_with_truncated_event_log_as_interrupted(tmp_path, coun
     assert "interrupted" in text
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "options",
     [

@@ -43,6 +43,7 @@ def organs(request):
     return {name: np.hstack(points) for name, points in found.items()}
 
 
+@pytest.mark.quick_cases(1)
 def test_synthetic_heart_is_left_sided_with_normal_cardiothoracic_ratio(organs):
     """Danzer, Am J Med Sci 1919; 157: 513: the normal cardiothoracic ratio is 0.39 to 0.50."""
     assert organs["heart"][0].mean() > 10

@@ -113,6 +113,7 @@ def test_site_test_patients_are_assigned_scanner_of_their_site():
     assert {scanner for _, scanner in assigned.values()} == {SCANNERS["ct-02"]}
 
 
+@pytest.mark.slow
 def test_synthetic_ct_files_are_read_as_hounsfield_units(source, shards):
     samples = shards["ct-01"].test
     cohort = source.read(samples)
