@@ -234,6 +234,7 @@ def test_table_of_details_beside_boxes_is_a_loss_only_while_the_patients_are_unk
     assert not import_folder(DATA, ImportOptions(files="images/{patient}.png")).losses
 
 
+@pytest.mark.slow
 def test_choice_between_two_tables_accepts_the_files_of_the_other():
     write_images("img/{}.png")
     write_table("Smith_all.csv", "file,label", "img/{}.png,{c}")
@@ -266,6 +267,7 @@ def test_table_with_titles_and_totals_gives_the_clean_study(name):
     assert "left out" not in output
 
 
+@pytest.mark.slow
 def test_only_the_columns_that_an_option_or_the_scenario_names_are_copied():
     write_images("img/{}.png")
     header = "file;label;patient;cognome;MRN;AccessionNumber;age;mm"

@@ -33,7 +33,7 @@ def parse_scalar(text: str) -> Scalar:
     """Parse an unquoted YAML scalar into None, a bool, a number or a string.
 
     Raises:
-        ScalarError: E111 (010, 1:30, 250.000), E112 (a date), E113 (not finite), E118 (too many digits)
+        ScalarError: E111 (010, 1:30, 1.000), E112 (a date), E113 (not finite), E118 (too long)
     """
     if text in _NULL:
         return None
