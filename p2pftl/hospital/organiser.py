@@ -54,7 +54,7 @@ from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_yaml
 from p2pftl.scenario.source_task import SourceTask, find_source_conflicts
-from p2pftl.topology.edge_list import describe_graph
+from p2pftl.topology.edge_list import describe_graphs
 from p2pftl.topology.graph import CLOUD
 
 PROJECTION_ENTRY = "files/public-projection.safetensors"
@@ -99,7 +99,8 @@ def create_federation(
     topology = scenario.topology.build(scenario.seed)
     if topology.static:  # then no site calls a generator or parses a graph file
         # The organiser's policy has already decided whether the graph may be disconnected.
-        values["topology"] = describe_graph(topology.graph()) | {"disconnected": True}
+        edges = describe_graphs([topology.graph()], weighted=topology.weighted)
+        values["topology"] = edges | {"disconnected": True}
     # Plan the run as a site would, but without data. Each site checks the outline later.
     plan = build_plan_from_federation(build_site_federation(load_site_scenario(values, path)))
     outline = make_scenario_summary(plan)

@@ -19,7 +19,7 @@ from p2pftl.topology.conversion import (
     read_regions,
     sort_nodes,
 )
-from p2pftl.topology.edge_weights import WEIGHT, read_weights
+from p2pftl.topology.edge_weights import WEIGHT, move_weights_to_edges, read_weights
 from p2pftl.topology.graph import Topology, TopologyPolicy
 
 
@@ -131,6 +131,7 @@ def describe_graphs(graphs: Sequence[nx.Graph[Any]], *, weighted: bool) -> dict[
         TopologyError: E202 for a self-loop, E212 for an invalid attribute
         ScenarioError: E124 if two nodes have the same `name`
     """
+    graphs = [*map(move_weights_to_edges, graphs)]
     directed = any(graph.is_directed() for graph in graphs)
     everyone: nx.Graph[Any] = nx.Graph()
     everyone.graph.update(graphs[0].graph)

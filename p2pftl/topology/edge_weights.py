@@ -28,13 +28,22 @@ def get_weight(graph: nx.Graph[Any], sender: Hashable, receiver: Hashable) -> An
     return None if own is None else (graph.graph.get("edge_default", {}) | own).get(WEIGHT)
 
 
+def move_weights_to_edges(graph: nx.Graph[Any]) -> nx.Graph[Any]:
+    """Return a graph with weights `BY_DIRECTION` as a directed one, and any other as it is."""
+    if BY_DIRECTION not in graph.graph:
+        return graph
+    directed = nx.DiGraph(graph)
+    nx.set_edge_attributes(directed, directed.graph.pop(BY_DIRECTION), WEIGHT)
+    return directed
+
+
 def read_weights(graph: nx.Graph[Any], where: str = "") -> Mapping[tuple[Any, Any], float]:
     """Return the weight of each (sender, receiver). A self-loop must complete its row to 1.
 
     Raises:
         TopologyError: E212 if a weight is missing or negative, or a twin's weights exceed 1
     """
-    weights = {}
+    weights: dict[tuple[Any, Any], float] = {}
     for receiver, senders in (graph.pred if isinstance(graph, nx.DiGraph) else graph.adj).items():
         row = {sender: get_weight(graph, sender, receiver) for sender in senders}
         for sender, weight in row.items():

@@ -321,6 +321,17 @@ def test_federation_holds_edges_and_site_calls_no_generator(
     assert read_error(check(federated_sites)).startswith(codes.INVALID_FEDERATION)
 
 
+def test_federation_keeps_the_mixing_weights_of_its_edges(federated_sites: Path) -> None:
+    edges = [["ct-01", "ct-02", {"weight": 0.25}], ["ct-02", "ct-03", {"weight": 0.5}]]
+    stated = {"use": "edges", "edges": edges, "weighted": True}
+    result = federate(federated_sites, topology=stated, aggregator="weighted_mean")
+    assert result.exit_code == 0, result.output
+    topology = read_federation(federated_sites / "lung.federation").scenario.value["topology"]
+    assert topology["weighted"]
+    assert sorted(topology["edges"]) == sorted([*edges, *([b, a, own] for a, b, own in edges)])
+    assert check(federated_sites).exit_code == 0
+
+
 def test_approved_code_file_cannot_shadow_installed_module(federated_sites: Path) -> None:
     set_limits(federated_sites, code=[hashlib.sha256(b"# harmless").hexdigest()])
     sign_again(
