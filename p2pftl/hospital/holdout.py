@@ -386,6 +386,6 @@ def _check_sizes(shard: Shard, needs_test: bool, was_split: bool) -> None:
 def _require_site_source(source: DataSource) -> SiteSource:
     if not isinstance(source, SiteSource):
         problem = "this data source cannot be used at a site that sees only its own files"
-        fix = "use images, dicom, npz, labelled_volumes, volumes, dicom_boxes or coco_boxes"
+        fix = "use a source of files, such as images, dicom, volumes or coco_boxes"
         raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="data.use", fix=fix)
     return source

@@ -16,6 +16,7 @@ from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.npz import Npz
+from p2pftl.data.sources.volume_boxes import VolumeBoxes
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.learning.config import CustomModelSpec, PretrainedSpec
 from p2pftl.learning.distillation.extension import strip_extra_layout
@@ -41,9 +42,10 @@ _ORDERING_DATA: dict[type, str] = {
     LabelledVolumes: f"NIfTI or {_HEADERS}; {_TABLE}",
     Volumes: (
         f"NIfTI or {_HEADERS}; names of files, folders and arrays; a table's columns image, mask,"
-        " patient, site, split, structures and mask_values"
+        " patient, site, split, structures, mask_values and undrawn"
     ),
     DicomBoxes: _HEADERS,
+    VolumeBoxes: f"NIfTI or {_HEADERS}; {_TABLE}",
     CocoBoxes: f"names of files and folders; the images in your annotation files; {_TABLE}",
     Npz: "the names of your arrays",
 }
@@ -118,6 +120,8 @@ def _describe_labels(source: DataSource, names: str) -> str:
             return f"your masks whose names match {patterns}, which it calls {names}"
         case DicomBoxes():
             return "all boxes in your table of boxes or Pascal VOC files"
+        case VolumeBoxes():
+            return "the column lesions of your table"
         case CocoBoxes():
             return f"your boxes of the categories {_join(source.classes)}"
     return f"whatever the code of this data source reads, which it calls {names}"
