@@ -35,8 +35,8 @@ class ColumnType:
 
 def decide_column_types(
     name: str, columns: Sequence[str], lines: Lines, delimiter: str, *, is_workbook: bool
-) -> tuple[dict[str, ColumnType], set[str]]:
-    """Return the type of each column of the table `name`, and the decimal marks that it proves.
+) -> dict[str, ColumnType]:
+    """Return the type of each column of the table `name`.
 
     Args:
         is_workbook: whether the numbers were stored as such, and so prove nothing about any text
@@ -68,7 +68,7 @@ def decide_column_types(
         )
         if _TIME_COLUMN.search(column) and column not in numeric:
             types[column] = ColumnType(spellings=convert_dates(places[column]))
-    return types, marks
+    return types
 
 
 def _holds_names(column: str) -> bool:

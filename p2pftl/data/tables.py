@@ -56,7 +56,6 @@ class Table:
             the table has both.
         lines: line number and cells (by column name) of every line after the header. A missing
             value is "". Numbers are written as in Python, and dates as in ISO 8601.
-        has_decimal_comma: whether the file writes 1,5 for 1.5
         ragged_lines: the error and the cells (by column name) of each line with too few or too
             many cells. These are not in `lines`, see `read_table`.
         line_break: the error for a quoted cell that spans lines which could be rows of their own,
@@ -68,7 +67,6 @@ class Table:
     columns: tuple[str, ...]
     lines: tuple[tuple[int, dict[str, str]], ...]
     findings: tuple[DataWarning, ...]
-    has_decimal_comma: bool
     ragged_lines: tuple[tuple[DataError, Mapping[str, str]], ...] = ()
     line_break: DataError | None = None
     types: Mapping[str, ColumnType] = field(default_factory=dict)
@@ -183,9 +181,7 @@ def read_table(
         raise summarize_faults([Fault(error) for error, _ in ragged])
     columns = tuple(_name_cells(names, names))
     named = tuple((number, _name_cells(names, cells)) for number, cells in lines)
-    types, marks = decide_column_types(
-        name, columns, named, delimiter, is_workbook=is_workbook(raw)
-    )
+    types = decide_column_types(name, columns, named, delimiter, is_workbook=is_workbook(raw))
     for column, kind in types.items():
         if kind.spellings:
             for _, row in named:
@@ -195,7 +191,6 @@ def read_table(
         columns,
         named,
         warnings,
-        has_decimal_comma=marks == {","},
         ragged_lines=tuple((error, _name_cells(names, cells)) for error, cells in ragged),
         line_break=line_break,
         types=types,

@@ -18,7 +18,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, TopologyError
 from p2pftl.core.utils.text_files import decode_text
 from p2pftl.data.cells import parse_value
-from p2pftl.data.tables import TABLE_SUFFIXES, Table, read_table
+from p2pftl.data.tables import TABLE_SUFFIXES, read_table
 from p2pftl.topology.conversion import convert_graph, name_twins
 from p2pftl.topology.edge_list import Edge, add_edges
 from p2pftl.topology.graph import CLOUD, Topology, TopologyPolicy
@@ -91,7 +91,7 @@ def _read_edge_table(path: str) -> Iterator[Edge]:
         if not (cells["source"] and cells["target"]):
             problem = "the edge lacks its source or its target"
             raise TopologyError(codes.UNKNOWN_NODE, problem, where=where, fix="fill in both")
-        attributes = {key: _parse_cell(table, cells[key]) for key in columns if cells[key]}
+        attributes = {key: parse_value(cells[key]) for key in columns if cells[key]}
         yield Edge(cells["source"], cells["target"], attributes, where)
 
 
@@ -159,8 +159,8 @@ class OutageTable(Incident):
         for line, cells in table.lines:
             where = f"{self.path}:{line}"
             try:
-                at = _parse_time(table, cells["at"], "at")
-                until = _parse_time(table, cells["until"], "until") if cells["until"] else None
+                at = _parse_time(cells["at"], "at")
+                until = _parse_time(cells["until"], "until") if cells["until"] else None
                 outage = Outage(cells["twin"], at, until, unit=self.unit)
             except ScenarioError as error:
                 raise ScenarioError(error.code, error.problem, where=where, fix=error.fix) from None
@@ -169,17 +169,13 @@ class OutageTable(Incident):
         return outages
 
 
-def _parse_time(table: Table, cell: str, column: str) -> float:
-    value = _parse_cell(table, cell)
+def _parse_time(cell: str, column: str) -> float:
+    value = parse_value(cell)
     if isinstance(value, str) or value < 0:
         problem = f"{column} is {cell!a:.24}, but a number of at least 0 is needed"
         fix = "give the time since the start of the run"
         raise ScenarioError(codes.INVALID_INCIDENT_TIME, problem, fix=fix)
     return value
-
-
-def _parse_cell(table: Table, cell: str) -> float | str:
-    return parse_value(cell.replace(",", ".") if table.has_decimal_comma else cell)
 
 
 def _pin_file(path: str, expected: str | None) -> str | None:
