@@ -149,7 +149,7 @@ class SimulatedParticipant:
         assert self.twin is not None
         if self._computed is None:
             job = self.twin.work.describe_training()
-            self._computed = io.TrainingEnded(job and job.run())
+            self._computed = io.TrainingEnded(job.run() if job else None)
         return self._computed
 
     def hand_in_training(self, outcome: TrainingOutcome) -> None:

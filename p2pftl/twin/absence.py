@@ -76,7 +76,7 @@ import math
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum, auto
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -90,7 +90,6 @@ from p2pftl.twin.transport.messages import MessageHeader
 
 if TYPE_CHECKING:
     from p2pftl.twin.twin import Twin
-    from p2pftl.twin.twin_parts import ScannerLink
 
 
 class Role(IntEnum):
@@ -266,12 +265,12 @@ class AbsenceRule:
         if attendance.is_behind and current.has_trained:
             self.apply(Cause.BEHIND)
 
-    def read_device_status(self, t: float, device: ScannerLink[Any]) -> None:
-        """Take the status for this round's messages, and sit out if the scanner is not trusted."""
+    def take_device_status(self, t: float, status: DeviceStatus, reason: str) -> None:
+        """Take the status for this round's messages, and sit out for any `reason` to distrust."""
         twin = self._twin
         current = twin.get_round()
-        current.device_status = device.device_status
-        if reason := device.withholding_reason:
+        current.device_status = status
+        if reason:
             self.apply(Cause.QUARANTINED)
             current.device_status = replace(current.device_status, quality=0.0)
             twin.emit(

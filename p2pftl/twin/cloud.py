@@ -47,11 +47,11 @@ from p2pftl.twin.jobs import drop_non_finite_scores
 from p2pftl.twin.lasting_values import find_lasting_ranges, read_values, replace_values
 from p2pftl.twin.merging import filter_uploads
 from p2pftl.twin.messaging import make_message_number
+from p2pftl.twin.outbox import NO_PAYLOAD
 from p2pftl.twin.security.keys import ParticipantKeys
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader
-from p2pftl.twin.twin import NO_PAYLOAD
 
 
 class Cloud:

@@ -74,8 +74,9 @@ class LocalWork:
     def describe_training(self) -> TrainingJob | None:
         """Return the job that `StartTraining` has asked for, or None if there is nothing to do."""
         twin = self._twin
-        started = self.started
-        return started and TrainingJob(
+        if (started := self.started) is None:
+            return None
+        return TrainingJob(
             twin.name,
             twin.task,
             twin.settings,

@@ -272,7 +272,9 @@ class Twin:
         self.absence.finish_training(t, start, is_overtaken=is_overtaken)
         if self.device_link:
             self._outputs += self.device_link.advance(t)
-            self.absence.read_device_status(t, self.device_link)
+            self.absence.take_device_status(
+                t, self.device_link.device_status, self.device_link.withholding_reason
+            )
         self.outbox.excuse_skipped_rounds(t)
         receivers, senders, current.directed = self.inbox.find_partners(current.number)
         current.degree = len(receivers)

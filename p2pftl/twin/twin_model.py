@@ -40,8 +40,9 @@ class TwinModel:
     @property
     def best_vector(self) -> Vector | None:
         """The parameters of `best`, or None."""
-        best = self.best
-        return best and ModelDelta(self.delta.initial, best.ranges, best.values).vector
+        if (best := self.best) is None:
+            return None
+        return ModelDelta(self.delta.initial, best.ranges, best.values).vector
 
     @property
     def message_ranges(self) -> Ranges:

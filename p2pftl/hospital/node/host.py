@@ -300,7 +300,7 @@ class Host:
         """Run one round of local training. `handle` may run in another thread meanwhile."""
         assert isinstance(self.peer, Twin)
         job = self.peer.work.describe_training()
-        self._outcome = job and job.run()
+        self._outcome = job.run() if job else None
 
     def handle(
         self, now: float, first: io.Input | InboxMessage, reachable: Set[str], serving: Set[str]

@@ -26,7 +26,7 @@ from p2pftl.learning.transfer import Full, TrainingPlan, Transfer
 def build_classifier(*fields: Any, **more: Any) -> ClassificationLearner:
     """Return the learner; `features`, `knowledge` and `peer_model` may follow `classes`."""
     more |= dict(zip(("features", "knowledge", "peer_model"), fields[8:], strict=False))
-    return ClassificationLearner(*fields[:8], policy=Classification(), **more)
+    return ClassificationLearner(*fields[:8], policy=Classification(), is_plain=True, **more)
 
 
 def flatten_module(module: nn.Module, example: Tensor, layers: Sequence[str] = ()) -> FlatModule:

@@ -131,6 +131,7 @@ class Classification(NetworkTask):
             **list_learner_fields(self, setup),
             classes=len(setup.data.classes),
             own_test_rows=setup.own_test_rows,
+            is_plain=type(self) is Classification,
         )
 
 

@@ -33,7 +33,6 @@ from p2pftl.learning.metrics import (
     score_logits,
 )
 from p2pftl.learning.networks.linear_head import LinearHead
-from p2pftl.learning.tasks.classification.policy import Classification
 from p2pftl.learning.tasks.network_learner import NetworkLearner
 from p2pftl.learning.training_loop import shuffle_batches
 from p2pftl.learning.transfer import Transfer
@@ -45,10 +44,13 @@ class ClassificationLearner(NetworkLearner):
 
     Attributes:
         own_test_rows: rows of the test cohort that belong to the twin's site
+        is_plain: whether the network's outputs and the loss are the built-in ones, so that a
+            linear head can be computed without them
     """
 
     classes: int
     own_test_rows: tuple[int, ...] = field(default=(), kw_only=True)
+    is_plain: bool = field(default=False, kw_only=True)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         """Return the metrics of the parameters `vector` on a split.
@@ -166,9 +168,7 @@ class ClassificationLearner(NetworkLearner):
 
     @cached_property
     def _head(self) -> LinearHead | None:
-        # A subclass may change what the network computes, or the loss.
-        is_plain = type(self) is ClassificationLearner and type(self.policy) is Classification
-        return LinearHead.find(self.model) if is_plain else None
+        return LinearHead.find(self.model) if self.is_plain else None
 
     def _find_lone_head(self, round: int) -> LinearHead | None:
         """Return the linear head if all layers before it are frozen in `round`."""
