@@ -44,6 +44,7 @@ Bound = Annotated[float, Interval(ge=0, le=1)]
 REGION_SOURCES = (
     "synthetic_boxes",
     "dicom_boxes",
+    "volume_boxes",
     "coco_boxes",
     "labelled_volumes",
     "synthetic_volumes",
