@@ -14,7 +14,7 @@ from pathlib import Path
 from p2pftl.core.utils.resources import tune_own_process
 from p2pftl.errors import P2pftlError
 from studies.measure import copy_scenarios, run_experiment
-from studies.pages import PAGES, list_pages, write_pages
+from studies.pages import PAGES, write_pages
 from studies.study import NAMES, load_study, write_results
 
 REPEATS = 5
@@ -51,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         return 130
     write_pages(given.name)
-    print(f"page {list_pages(given.name)[0]}")
+    print(f"page {PAGES / given.name}.md")
     return 0
 
 

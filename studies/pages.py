@@ -19,11 +19,6 @@ MAX_COLUMNS = 3
 DPI = 150
 
 
-def list_pages(name: str) -> list[Path]:
-    """Return the pages that may show tables of a study."""
-    return [PAGES / f"{name}.md", HOME.parent / "README.md"]
-
-
 def fill_page(text: str, name: str) -> str:
     """Return a page with a study's tables between `<!--study:NAME/TABLE-->` and `<!--/study-->`."""
     tables = load_study(name).build_tables(read_results(name))
@@ -58,6 +53,6 @@ def save_picture(panels: Sequence[Chart], file: Path) -> None:
 
 
 def write_pages(name: str) -> None:
-    for page in list_pages(name):
-        page.write_text(fill_page(page.read_text("utf-8"), name), "utf-8")
+    page = PAGES / f"{name}.md"
+    page.write_text(fill_page(page.read_text("utf-8"), name), "utf-8")
     save_picture(load_study(name).build_panels(read_results(name)), PAGES / f"{name}.png")

@@ -25,7 +25,6 @@ METHODS = {
     "pooled": ("pooled", ""),
 }
 """The method of each variant, and its graph where a method has several."""
-README_METHODS = ("lda", "exact", "exponential", "ring", "fedavg", "local", "pooled")
 TITLES = {
     "iid": "IID",
     "skew": "label skew",
@@ -82,28 +81,12 @@ def count_converged(runs: Mapping[str, Any]) -> int:
 
 def build_tables(results: Results) -> dict[str, Table]:
     return {
-        "readme": _tabulate_summary(results),
         "auroc": _tabulate_auroc(results),
         "convergence": _tabulate_convergence(results),
         "scores": _tabulate_scores(results),
         "confusion": _tabulate_confusion(results),
         "tuning": _tabulate_tuning(results),
     }
-
-
-def _tabulate_summary(results: Results) -> Table:
-    rows = [
-        [
-            name_method(variant),
-            format_interval(results[REFERENCE][variant]["auroc"]),
-            *(format_mean(results[name][variant]["auroc"]) for name in ("absences", "outage")),
-            "" if variant == "pooled" else format_convergence(results[REFERENCE][variant]),
-        ]
-        for variant in README_METHODS
-    ]
-    diameter = format_interval(results["no image"]["diameter"]["auroc"])
-    rows.append(["diameter alone", diameter, "", "", ""])
-    return Table(["method", "AUROC", ">with absences", ">server fails", ">to 75 % AUROC"], rows)
 
 
 def _tabulate_auroc(results: Results) -> Table:

@@ -27,11 +27,11 @@ METHODS = {
 }
 COUNTRY_METHODS = {
     "local": "local",
-    "gossip": "gossip",
+    "gossip": "gossip_lda",
     "fedavg": "FedAvg",
     "clustered": "clustered FL",
     "pooled": "pooled",
-    "private": "gossip, private, ε=3",
+    "private": "gossip_lda, private, ε=3",
     "private-fedavg": "FedAvg, private, ε=3",
     "private-clustered": "clustered FL, private, ε=3",
 }

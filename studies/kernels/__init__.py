@@ -8,11 +8,11 @@ from studies.layout import Titles, chart_means, format_search, omit_verdicts, ta
 from studies.study import Results, Study, Variants
 
 METHODS = {
-    "gossip-0": "gossip transfer",
-    "gossip-1": "gossip transfer, rescans",
-    "gossip-4": "gossip transfer, rescans of weight 4",
-    "shared-1": "gossip transfer, rescans, shared head",
-    "blur-0": "gossip transfer, blur",
+    "gossip-0": "gossip_lda",
+    "gossip-1": "gossip_lda, rescans",
+    "gossip-4": "gossip_lda, rescans of weight 4",
+    "shared-1": "gossip_lda, rescans, shared head",
+    "blur-0": "gossip_lda, blur",
     "fedavg-0": "FedAvg",
     "fedavg-1": "FedAvg, rescans",
     "balanced-0": "balanced FedAvg",

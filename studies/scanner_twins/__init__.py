@@ -15,7 +15,7 @@ from studies.layout import (
 from studies.study import Results, Study, Variants
 
 METHODS = {
-    "gossip": "gossip transfer",
+    "gossip": "gossip_lda",
     "private": "private, ε=3",
     "local": "local",
     "fedavg": "FedAvg, same backbone",
@@ -23,7 +23,7 @@ METHODS = {
     "scratch": "FedAvg from scratch",
     "pooled": "pooled",
     "diameter": "diameter alone",
-    "with-diameter": "gossip with diameter",
+    "with-diameter": "gossip_lda with diameter",
 }
 AUROCS = {"site_auroc": "AUROC within sites", "auroc": "AUROC on all patients"}
 SCORES = {"accuracy": "accuracy", "precision": "precision", "recall": "recall", "f1": "F1"}

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -29,7 +28,7 @@ from studies.measure import copy_scenarios, run_experiment, run_variant, summari
 from studies.privacy.folds import estimate_site_auroc
 from studies.privacy.heads import Nodules
 from studies.scanner_twins.measurement import compare_predictions, find_convergence
-from studies.study import HOME, NAMES, Experiment, Results, get_folder, load_study, read_results
+from studies.study import NAMES, Experiment, Results, get_folder, load_study, read_results
 from tests.support.experiments.compared_predictions import cell
 from tests.support.hospital.nodes import SCENARIO, write_pictures
 from tests.support.hub import require_hub_model
@@ -41,10 +40,10 @@ each_study = pytest.mark.parametrize("name", NAMES)
 def test_experiment_docs_and_plots_match_results_file(name: str) -> None:
     """If this fails, run `python -m studies NAME --pages-only`."""
     study, results = load_study(name), read_results(name)
-    texts = [page.read_text("utf-8") for page in pages.list_pages(name)]
-    assert [pages.fill_page(text, name) for text in texts] == texts
-    assert {*re.findall(rf"study:{name}/(.+)-->", "".join(texts))} == {*study.build_tables(results)}
-    assert f"python -m studies {name}\n" in texts[0]
+    text = (pages.PAGES / f"{name}.md").read_text("utf-8")
+    assert pages.fill_page(text, name) == text
+    assert {*re.findall(rf"study:{name}/(.+)-->", text)} == {*study.build_tables(results)}
+    assert f"python -m studies {name}\n" in text
     with Image.open(pages.PAGES / f"{name}.png") as picture:
         assert picture.info["Source"] == pages.hash_panels(study.build_panels(results))
 
@@ -67,9 +66,7 @@ def test_regenerating_results_page_restores_edited_number(
     changed, count = re.subn(r"\| \d\d\.\d", "| 99.9", true, count=1)
     assert count == 1
     (tmp_path / "faults.md").write_text(changed, "utf-8")
-    shutil.copy(HOME.parent / "README.md", tmp_path)
     monkeypatch.setattr(pages, "PAGES", tmp_path)
-    monkeypatch.setattr(pages, "HOME", tmp_path / "studies")
     assert main(["faults", "--pages-only"]) == 0
     assert (tmp_path / "faults.md").read_text("utf-8") == true
     assert (tmp_path / "faults.png").is_file()
