@@ -141,8 +141,7 @@ def test_imported_nnunet_folder_keeps_its_split_and_label_names(tmp_path: Path) 
     file.write_text(json.dumps({"labels": {"background": 0, "all": [1, 2], "core": "2"}}))
     assert read_imported().nested == {"all": ["core"]}
     file.write_text(json.dumps({"labels": {"background": 0, "all": [1, 2], "ignore": 3}}))
-    with pytest.raises(DataError, match="E334"):
-        read_imported()
+    assert read_imported().structures == ("all",)
 
 
 def write_table(folder: Path) -> Path:
