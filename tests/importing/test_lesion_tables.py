@@ -98,3 +98,10 @@ def test_partial_download_of_luna16_trains_a_detector():
     result = CliRunner().invoke(app, [*words, *(f"--set={change}" for change in changes)])
     assert result.exit_code == 0, result.output
     assert [*Path("run/models").glob("*.safetensors")]
+
+
+def test_predicted_findings_are_no_lesions():
+    write_scans(2)
+    write_file(DATA / "found.csv", "score,x mm,y mm,z mm,diameter mm,series\n0.9,1,2,3,4,1.3.100")
+    data = import_folder(DATA, ImportOptions())
+    assert [table.name for table in data.tables] == ["annotations.csv"]

@@ -10,6 +10,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cells import normalize_id
 from p2pftl.data.column_aliases import is_alias
+from p2pftl.data.dicom.box_table import has_box_columns
 from p2pftl.data.grouping import group_by
 from p2pftl.data.tables import Table
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
@@ -25,7 +26,12 @@ _UNIT = re.compile(r"coord|world|mm")
 
 
 def find_lesion_columns(table: Table) -> list[str]:
-    """Return the columns of x, y, z and the diameter, or [] unless the table has one of each."""
+    """Return the columns of x, y, z and the diameter, or [] unless the table has one of each.
+
+    A table of predictions also has a score, and does not count. Drawn boxes win over spheres.
+    """
+    if "score" in table.columns or has_box_columns(table.columns):
+        return []
     plain = {name: re.sub(r"[\W_]", "", name) for name in table.columns}
     found = [[name for name in plain if re.fullmatch(one, plain[name])] for one in _PATTERNS]
     return [own[0] for own in found] if all(len(own) == 1 for own in found) else []
