@@ -226,8 +226,8 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
         )
         result_files.write_result_files(results, info, out)
         lines = result_files.list_terminal_lines(results, info)
-        outcome = comparison.build_outcome(runs, [*lines, f"report {out / result_files.HTML_FILE}"])
-        return log_outcome(outcome)
+        files = result_files.list_file_lines(out)
+        return log_outcome(comparison.build_outcome(runs, [*lines, *files]))
 
 
 def _choose_tunings(

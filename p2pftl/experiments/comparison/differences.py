@@ -81,11 +81,29 @@ def describe_variants(rows: Sequence[Variant], baseline: str) -> list[Variant]:
     described = []
     for row in rows:
         pairs = [
-            f"{format_key_path(path)}: {_format_setting(get_value(settings[row.name], path))}"
+            f"{format_key_path(path)}: {_describe_setting(settings, row.name, path)}"
             for path in paths[row.name]
         ]
         described.append(replace(row, description="; ".join(pairs)))
     return described
+
+
+def _describe_setting(settings: Mapping[str, Any], name: str, path: KeyPath) -> str:
+    """Format a variant's value. Of a list of sections, leave out those that all variants have."""
+    own = get_value(settings[name], path)
+    lists = [get_value(one, path) for one in settings.values()]
+    if all(isinstance(one, list) for one in lists):
+        shared = [part for part in own if isinstance(part, dict) and all(part in o for o in lists)]
+        further = {
+            n: [p for p in o if p not in shared] for n, o in zip(settings, lists, strict=True)
+        }
+        if shared and any(further.values()):  # else only the order differs
+            return (
+                f"also {_format_setting(further[name])}"
+                if further[name]
+                else "only the common ones"
+            )
+    return _format_setting(own)
 
 
 def _list_settings(row: Variant, without: Sequence[str] = ()) -> dict[str, Any]:

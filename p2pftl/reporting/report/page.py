@@ -70,6 +70,13 @@ def _embed_png(image: Path | bytes) -> str:
     return f"data:image/png;base64,{base64.b64encode(content).decode()}"
 
 
+def _mark_code(text: str) -> Markup:
+    """Return a text as HTML, with what stands between backticks as code."""
+    parts = re.split(r"`([^`]+)`", escape_control_characters(text))
+    forms = (Markup("{}"), Markup("<code>{}</code>"))
+    return Markup().join(forms[index % 2].format(part) for index, part in enumerate(parts))
+
+
 def _escape_template_value(value: object) -> object:
     """Escape control characters in a string value, because HTML does not allow them."""
     return escape_control_characters(value) if type(value) is str else value
@@ -102,6 +109,7 @@ def _create_environment() -> Environment:
         "setting": formatting.format_setting,
         "thousands": "{:,}".format,
         "times": formatting.format_repeat_count,
+        "with_code": _mark_code,
     }
     macros = vars(environment.get_template("macros.html").module)
     environment.globals |= {name: macro for name, macro in macros.items() if name[0] != "_"}

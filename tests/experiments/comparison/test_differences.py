@@ -1,5 +1,6 @@
 """A comparison refuses variants that are one experiment, and shows how the others differ."""
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -69,16 +70,28 @@ def test_variant_is_described_by_its_real_differences_from_the_baseline(tmp_path
     }
 
 
-def test_long_values_that_differ_only_at_their_end_are_described_differently(
-    tmp_path: Path,
-) -> None:
+def test_lists_are_described_by_the_entries_that_not_all_variants_have(tmp_path: Path) -> None:
     def list_outages(last: int) -> list[dict[str, Any]]:
         starts = [*range(0, 40, 4), last]
         return [{"kind": "outage", "twin": "ct-01", "at": at, "until": at + 1} for at in starts]
 
-    file = write(
-        tmp_path, incidents=list_outages(50), variants={"a": {"incidents": list_outages(60)}}
-    )
+    outages = list_outages(50)
+    variants = {"fewer": {"incidents": outages[:-1]}, "later": {"incidents": list_outages(60)}}
+    file = write(tmp_path, incidents=outages, variants=variants)
+    base, fewer, later = describe_variants(load_variants(file, ()), "gossip")
+    assert re.fullmatch(r"incidents: also \[[^(]*\([^(]*at 50[^(]*\)\]", base.description)
+    assert later.description == base.description.replace("50", "60").replace("51", "61")
+    assert fewer.description == "incidents: only the common ones"
+
+
+def test_long_values_that_differ_only_at_their_end_are_described_differently(
+    tmp_path: Path,
+) -> None:
+    outages = [
+        {"kind": "outage", "twin": "ct-01", "at": at, "until": at + 1} for at in range(0, 40, 4)
+    ]
+    swapped = [*outages[:-2], outages[-1], outages[-2]]
+    file = write(tmp_path, incidents=outages, variants={"a": {"incidents": swapped}})
     base, variant = describe_variants(load_variants(file, ()), "gossip")
     assert base.description != variant.description
     assert len(base.description) < 160

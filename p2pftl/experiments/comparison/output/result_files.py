@@ -85,6 +85,11 @@ def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Ite
     yield from (f"{run} failed: {reason}" for run, reason in info.failed.items())
 
 
+def list_file_lines(out: Path) -> list[str]:
+    """Return the terminal's lines that name the result files in the folder `out`."""
+    return [f"tables {out / SUMMARY_CSV}, .md and .tex", f"report {out / HTML_FILE}"]
+
+
 def format_runs_csv(results: ComparisonResults) -> str:
     """Return the CSV with one line per run and metric; an undefined value is left empty."""
     lines = [

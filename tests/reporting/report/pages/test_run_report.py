@@ -2,12 +2,15 @@
 
 import re
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from p2pftl.core import events
 from p2pftl.core.errors import CheckpointError
+from p2pftl.core.findings import Finding
 from p2pftl.reporting.report import narrative
+from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.results import event_log
@@ -350,3 +353,15 @@ def test_report_has_glossary_and_shows_no_raw_python_lists(tmp_path):
     assert {"twin", "virtual time", "AUROC", "spectral gap"} < {
         *re.findall("<dfn>(.*?)<", glossary)
     }
+
+
+def test_finding_shows_backticks_as_code_and_markup_as_text():
+    finding = Finding("E999", "warning", "set `<b>` or <i>")
+    page = render_page(
+        "run/notebook.html",
+        "",
+        run=SimpleNamespace(findings=[finding], test_set=""),
+        scores=SimpleNamespace(caption="", headings=(), rows=()),
+        sentences=(),
+    )
+    assert "Set <code>&lt;b&gt;</code> or &lt;i&gt;." in page
