@@ -45,7 +45,6 @@ YELLOW = "#f0e442"
 GREY = "#555555"
 PALE = "#d9e9f4"
 GRID = "#e4e4e4"
-ALWAYS_WHITE = "#fefefe"  # for text on a colour; "white" turns dark in dark mode
 PALETTE = (BLUE, ORANGE, GREEN, PURPLE, SKY, VERMILION, YELLOW)
 
 STYLE: dict[str, Any] = {

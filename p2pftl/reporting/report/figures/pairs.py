@@ -10,7 +10,6 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.reporting.report.figures.figure import (
-    ALWAYS_WHITE,
     BLUE,
     COLUMN_WIDTH,
     GREY,
@@ -85,7 +84,7 @@ class MatrixChart:
         if _measure_lines(list(texts.values())) <= characters + 0.5:
             font: dict[str, Any] = {"size": 8 if characters > 8 else 6, "ha": "center"}
             for (row, column), text in texts.items():
-                colour = ALWAYS_WHITE if abs(tints[row, column]) > 0.65 * top else "black"
+                colour = "white" if abs(tints[row, column]) > 0.72 * top else "black"
                 axes.text(column + 0.5, row + 0.5, text, color=colour, va="center", **font)
 
     def _label_axes(self, axes: Axes) -> float:

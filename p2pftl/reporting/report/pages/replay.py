@@ -33,11 +33,13 @@ class Replay:
     Attributes:
         data: JSON for the script
         first_step: where the slider stands when the page opens
+        marks: the steps at which incidents begin
         omissions: what a large run leaves out, as phrases
     """
 
     data: str
     first_step: int
+    marks: Sequence[int]
     omissions: Sequence[str]
     steps: int = STEPS
 
@@ -75,10 +77,14 @@ class _ReplayBuilder:
             "linkIncidents": self._list_link_incidents(),
             "messages": messages,
         }
-        # Open in the middle of the exchange, which shows more than its start or its end.
+        marks = sorted({math.ceil(self._to_steps(span.start)) for span in run.incident_spans})
+        marks = [step for step in marks if step <= STEPS]
         flights = [(start + end) / 2 for _, _, start, end in messages if end is not None]
-        first_step = min(STEPS, math.ceil(flights[len(flights) // 2])) if flights else STEPS
-        return Replay(json.dumps(data, separators=(",", ":")), first_step, sorted(self.omissions))
+        # Open at the first incident of the run, or else in the middle of the exchange.
+        middle = min(STEPS, math.ceil(flights[len(flights) // 2])) if flights else STEPS
+        first_step = next(filter(None, marks), middle)
+        text = json.dumps(data, separators=(",", ":"))
+        return Replay(text, first_step, marks, sorted(self.omissions))
 
     def _to_steps(self, t: float) -> float:
         """Convert seconds to steps, rounding up so that nothing is shown before it happens."""

@@ -100,6 +100,22 @@ def test_replay_plays_by_keyboard_and_touch_and_fits_a_phone(browser, tmp_path):
 
 
 @pytest.mark.slow
+def test_replay_opens_at_an_incident_and_restarts_and_plays_by_space(browser, tmp_path):
+    page = open_report(browser, tmp_path)
+    slider = page.get_by_role("slider")
+    marks = page.locator("datalist option").evaluate_all("all => all.map(one => one.value)")
+    assert slider.input_value() == next(mark for mark in marks if mark != "0")
+    slider.fill(str(STEPS))
+    page.get_by_role("button", name="Restart").click()
+    slider.focus()
+    top = page.evaluate("scrollY")
+    page.keyboard.press("Space")
+    page.get_by_role("button", name="Play").wait_for()
+    assert int(slider.input_value()) < STEPS
+    assert page.evaluate("scrollY") == top
+
+
+@pytest.mark.slow
 def test_report_without_javascript_shows_the_still_picture(browser, tmp_path):
     page = open_report(browser, tmp_path, java_script_enabled=False)
     assert page.locator(".replay").is_hidden()

@@ -214,12 +214,25 @@ function setUpPlayer(figure) {
     });
   }
 
-  slider.addEventListener("input", pause);
-  button.addEventListener("click", () => {
-    if (frame !== null) return pause();
+  function start(step) {
+    cancelAnimationFrame(frame);
     button.textContent = "Pause";
-    play(isUntouched ? 0 : slider.valueAsNumber % lastStep);
+    play(step);
+  }
+
+  function toggle() {
+    if (frame !== null) return pause();
+    start(isUntouched ? 0 : slider.valueAsNumber % lastStep);
+  }
+
+  slider.addEventListener("input", pause);
+  slider.addEventListener("keydown", (event) => {
+    if (event.key !== " ") return;
+    event.preventDefault(); // it would scroll the page
+    toggle();
   });
+  button.addEventListener("click", toggle);
+  figure.querySelector(".restart").addEventListener("click", () => start(0));
   show(slider.valueAsNumber);
   figure.hidden = false;
 }
