@@ -32,7 +32,7 @@ def move_weights_to_edges(graph: nx.Graph[Any]) -> nx.Graph[Any]:
     """Return a graph with weights `BY_DIRECTION` as a directed one, and any other as it is."""
     if BY_DIRECTION not in graph.graph:
         return graph
-    directed = nx.DiGraph(graph)
+    directed: nx.DiGraph[Any] = nx.DiGraph(graph)
     nx.set_edge_attributes(directed, directed.graph.pop(BY_DIRECTION), WEIGHT)
     return directed
 
