@@ -258,7 +258,9 @@ def test_comparison_report_is_valid_html_with_verdicts_charts_and_caveats(
     first_screen = text[text.index("<main>") : text.index("<h2")]
     assert (first_screen.count("<dt>"), first_screen.count("<svg")) == (4, 1)
     assert "fedavg and local are worse; pooled is better." in read_text(text)
-    assert {f'id="{link[1:]}"' in text for link in re.findall('<a href="([^"]*)', text)} <= {True}
+    links = re.findall('<a href="([^"]*)', text)
+    files = {link for link in links if f'id="{link[1:]}"' not in text}
+    assert files == {"summary.tex", "summary.md", "summary.csv"}
     assert "p2pftl report base/seed-1" in text
     assert len(re.findall(r'aria-label="Confusion matrix of ', text)) == 4
 
