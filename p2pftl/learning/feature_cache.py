@@ -188,9 +188,11 @@ class CachedFeatures:
         layout = self.network.layout
         last = self._frozen.get(depth)
         ranges = last[0] if last else layout.ranges(layout.names_in_groups(0, depth - 1))
+        if last and not ranges:
+            return last[2]
         flat = self.network.collect_values().view(torch.int32)
         values = torch.cat([flat[:0], *(flat[start:stop] for start, stop in ranges)])
-        if last is None or (ranges and not last[1].equal(values)):
+        if last is None or not last[1].equal(values):
             digest = hashlib.sha256(values.numpy(force=True).data).digest()
             last = self._frozen[depth] = ranges, values, digest
         return last[2]

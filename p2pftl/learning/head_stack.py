@@ -54,6 +54,7 @@ class HeadTraining:
 
     Attributes:
         start: the twin's whole vector
+        scaling: the result of `LinearHead.read_scaling` for it
         features: the inputs of the head for the images that the round uses, [images, inputs]
         labels: their classes, [images]
         batches: the rows of `features` for each step
@@ -63,6 +64,7 @@ class HeadTraining:
 
     head: LinearHead
     start: Vector
+    scaling: tuple[Vector, Vector]
     features: Vector
     labels: npt.NDArray[np.int64]
     batches: Sequence[RowIndices]
@@ -156,17 +158,17 @@ class HeadStack(Objective):
         # The inputs of all members follow a row of zeros, which pads their batches.
         inputs = np.zeros((1 + sum(len(one.labels) for one in members), columns), np.float32)
         positions = np.zeros((self._steps, STACK_SIZE, rows), np.int64)
-        log_priors = np.zeros((STACK_SIZE, 1, classes), np.float32)
+        log_priors = np.zeros((STACK_SIZE, classes, 1), np.float32)
         first = 1
         for place, member in enumerate(members):
             own = inputs[first : first + len(member.labels)]
-            offset, factor = member.head.read_scaling(member.start)
+            offset, factor = member.scaling
             with np.errstate(all="ignore"):  # the loop reports values that are not finite
                 np.multiply(member.features - offset, factor, out=own[:, : len(offset)])
             own[:, len(offset)] = 1
             for step, batch in enumerate(member.batches):
                 positions[step, place, : len(batch)] = first + batch
-            log_priors[place] = member.log_priors
+            log_priors[place, :, 0] = member.log_priors
             first += len(own)
         labels = np.concatenate([[0], *(one.labels for one in members)])
         self._is_used = positions > 0
@@ -174,7 +176,7 @@ class HeadStack(Objective):
         self._inputs = torch.from_numpy(inputs)
         self._log_priors = torch.from_numpy(log_priors)
         self._positions = torch.from_numpy(positions).flatten(1)
-        self._labels = torch.from_numpy(labels[positions]).flatten(1)
+        self._labels = torch.from_numpy(labels[positions])
         self._shares = torch.from_numpy(shares.astype(np.float32)).flatten(1)
 
     def train(self) -> list[TrainingResult]:
@@ -240,10 +242,11 @@ class HeadStack(Objective):
         return Batch(inputs.view(STACK_SIZE, -1, self._shape[2]), step)
 
     def compute_outputs(self, batch: Batch) -> Tensor:
-        return torch.baddbmm(self._log_priors, batch.inputs, self._heads.mT)
+        # With the classes first, the gradient has the order of the heads, which halves a step.
+        return torch.baddbmm(self._log_priors, self._heads, batch.inputs.mT)
 
     def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
-        losses = cross_entropy(outputs.flatten(0, 1), self._labels[targets], reduction="none")
+        losses = cross_entropy(outputs, self._labels[targets], reduction="none").flatten()
         self._losses.append(losses.detach())
         return losses @ self._shares[targets]
 

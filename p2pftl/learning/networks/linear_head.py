@@ -5,6 +5,7 @@ On cached features, the calls to a network take many times as long as the head's
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 import torch
@@ -73,12 +74,25 @@ class LinearHead:
             factor[: len(mean)] = scale
         return offset, factor
 
-    def fold(self, vector: Vector) -> tuple[Tensor, Tensor]:
-        """Return a weight and a bias that take inputs which are not standardised."""
-        weight, bias = self.read_parameters(vector)
-        offset, factor = self.read_scaling(vector)
+
+@dataclass(frozen=True)
+class HeadValues:
+    """A head with the values of one vector. A twin scores them twice, and then trains them."""
+
+    head: LinearHead
+    vector: Vector
+
+    @cached_property
+    def scaling(self) -> tuple[Vector, Vector]:
+        return self.head.read_scaling(self.vector)
+
+    @cached_property
+    def folded(self) -> tuple[Tensor, Tensor]:
+        """A weight and a bias that take inputs which are not standardised."""
+        weight, bias = self.head.read_parameters(self.vector)
+        offset, factor = self.scaling
         with np.errstate(all="ignore"):
             weight = weight * factor
             bias = (bias - (weight.astype(np.float64) * offset).sum(1)).astype(np.float32)
         # Copies, because the rounding of a product can depend on how its memory is aligned.
-        return torch.tensor(weight), torch.tensor(bias)
+        return torch.from_numpy(weight).clone(), torch.from_numpy(bias).clone()

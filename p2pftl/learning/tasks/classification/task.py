@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import linear
 
-from p2pftl.core.params import Vector
+from p2pftl.core.params import Vector, are_bitwise_equal
 from p2pftl.data.cohort import Cohort
 from p2pftl.data.datasets.cohort import DatasetCohort
 from p2pftl.learning.feature_cache import HEAD_ROWS, AugmentedView, FrozenLayers
@@ -32,10 +32,12 @@ from p2pftl.learning.metrics import (
     pool_outputs,
     score_logits,
 )
-from p2pftl.learning.networks.linear_head import LinearHead
+from p2pftl.learning.networks.linear_head import HeadValues, LinearHead
 from p2pftl.learning.tasks.network_learner import NetworkLearner
 from p2pftl.learning.training_loop import shuffle_batches
 from p2pftl.learning.transfer import Transfer
+
+MAX_KEPT_VALUES = 1 << 16  # comparing a longer vector would cost more than folding its head
 
 
 @dataclass(frozen=True)
@@ -51,6 +53,9 @@ class ClassificationLearner(NetworkLearner):
     classes: int
     own_test_rows: tuple[int, ...] = field(default=(), kw_only=True)
     is_plain: bool = field(default=False, kw_only=True)
+    _last_head: list[HeadValues] = field(
+        default_factory=list, init=False, compare=False, repr=False
+    )
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         """Return the metrics of the parameters `vector` on a split.
@@ -78,7 +83,7 @@ class ClassificationLearner(NetworkLearner):
 
         if head := self._find_lone_head(round):  # this is quicker than sharing the result
             layers = self._load_frozen_layers(vector)
-            parameters = head.fold(vector)
+            parameters = self._read_head(head, vector).folded
             view = AugmentedView(cohort)
             parts = (slice(first, first + HEAD_ROWS) for first in range(0, len(cohort), HEAD_ROWS))
             return torch.cat([linear(layers.read_vectors(view, one), *parameters) for one in parts])
@@ -155,6 +160,7 @@ class ClassificationLearner(NetworkLearner):
         return HeadTraining(
             self._head,
             vector,
+            self._read_head(self._head, vector).scaling,
             features.numpy(),
             cohort.labels[used],
             [used.searchsorted(rows) for rows in batches],
@@ -175,8 +181,17 @@ class ClassificationLearner(NetworkLearner):
         is_alone = self._head and self.count_cacheable_groups(round) == self.layout.depth - 1
         return self._head if is_alone else None
 
+    def _read_head(self, head: LinearHead, vector: Vector) -> HeadValues:
+        """Return the head of a vector, and keep it for later calls with the same values."""
+        if len(vector) > MAX_KEPT_VALUES:
+            return HeadValues(head, vector)
+        if not (self._last_head and are_bitwise_equal(self._last_head[0].vector, vector)):
+            self._last_head[:] = [HeadValues(head, vector.copy())]
+        return self._last_head[0]
+
     def _load_frozen_layers(self, vector: Vector) -> FrozenLayers:
-        self.model.load(vector)
+        if min(self.layout.groups) < self.layout.depth - 1:  # else they are not in the vector
+            self.model.load(vector)
         self.model.freeze()
         return self.cache.wrap_frozen_layers(self.layout.depth - 1)
 
