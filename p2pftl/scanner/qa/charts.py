@@ -9,9 +9,13 @@ deviations from the *baseline*, the average of the first 20 scans.
 - The exponentially weighted moving average (EWMA) tracks ln(noise / baseline noise).
 
 Example with the defaults: water shifts by 1.8 HU, which is 3 standard deviations. With a slack of
-0.5 the upper CUSUM is 2.5, 5.0 and 7.5, so it exceeds the threshold of 6 on the third day. A 20 %
+1 the upper CUSUM grows by 2 a day, so it exceeds the threshold of 6 on the fourth day. A 20 %
 loss of output raises the noise by 12 %. The EWMA is then 0.022 and 0.040, so it exceeds its limit
 of 0.0385 on the second day.
+
+The textbook's slack of 0.5 assumes that the baseline is exact. Twenty scans miss it by about a
+quarter of a standard deviation, and a sound scanner wanders as far within a year. That would use up
+the slack, and quarantine a sound scanner more than once a year.
 
 Reference: Montgomery, Introduction to Statistical Quality Control (tabular CUSUM, and EWMA with
 steady-state limits).
@@ -42,7 +46,7 @@ class ChartPolicy:
         days: number of daily phantom scans that make up the baseline
     """
 
-    slack: Annotated[float, Ge(0)] = 0.5
+    slack: Annotated[float, Ge(0)] = 1.0
     threshold: Annotated[float, Gt(0)] = 6.0
     mean_sd: Annotated[float, Gt(0)] = 0.6
     weight: Annotated[float, Interval(gt=0, le=1)] = 0.2

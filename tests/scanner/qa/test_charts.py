@@ -12,11 +12,11 @@ from p2pftl.scanner.qa import verdicts as qa
 from p2pftl.scanner.qa.charts import ChartPolicy, ControlCharts, PhantomBaseline
 from p2pftl.scanner.qa.protocol import PhantomReading
 from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy, assess_phantom_reading
-from tests.support.cases import slow
 
 POLICY = ChartPolicy()
 BASE = PhantomBaseline(0.0, 5.7, 20)
 SOUND = PhantomReading(mean=0.0, sd=5.7, unif=0.2, air=-1000.0, ring=0.27, mtf50=0.51, nps_f=0.35)
+TEXTBOOK = replace(POLICY, slack=0.5)
 
 
 def first_alarms(policy, mean, noise, days, runs, kind):
@@ -44,24 +44,39 @@ def still(_):
     return 0.0
 
 
-@pytest.mark.parametrize(
-    ("threshold", "share"),
-    [(5.0, 0.18), (6.0, 0.08), slow(7.0, 0.03)],
-)
+def count_false_alarms(policy, years):
+    """Confirmed alarms per year of sound scanners that wander, and learn their own baseline."""
+    generator = make_generator(1, "sound scanners")
+    count = 0
+    for _ in range(years):
+        baseline, charts = PhantomBaseline(), ControlCharts()
+        offsets = np.cumsum(0.01 * generator.standard_normal(385))
+        # A repeated scan shares the day's offset, and has the noise of a new image.
+        days = offsets + 0.54 * generator.standard_normal(385)
+        for means in days[:, None] + 0.27 * generator.standard_normal((385, 2)):
+            first, second = (replace(SOUND, mean=mean) for mean in means.tolist())
+            verdict = assess_phantom_reading(
+                first, baseline, charts, QaPolicy(charts=policy), second
+            )
+            baseline, charts = verdict.baseline, verdict.charts.reset_alarms(verdict.alarms)
+            count += verdict.status == "fail"
+    return count / years
+
+
 @pytest.mark.slow
-def test_cusum_false_alarm_rate_matches_documented_value(threshold, share):
-    days = first_alarms(replace(POLICY, threshold=threshold), still, 0.0, 100, 500, "HU")
-    assert np.isfinite(days).mean() == pytest.approx(share, abs=0.05)
+def test_sound_scanner_is_quarantined_about_once_in_ten_years():
+    assert count_false_alarms(POLICY, 200) < 0.15
+    assert count_false_alarms(TEXTBOOK, 50) > 1
 
 
 @pytest.mark.parametrize(
     ("change", "delay"),
     [
-        (lambda d: 0.1 * d, 10),
-        (lambda d: 0.25 * d, 6),
-        (lambda d: 0.5 * d, 4),
+        (lambda d: 0.1 * d, 14),
+        (lambda d: 0.25 * d, 8),
+        (lambda d: 0.5 * d, 5),
         (lambda d: 1.0 * d, 3),
-        (lambda d: 1.0, 6),
+        (lambda d: 1.0, 9),
         (lambda d: 2.0, 3),
     ],
     ids=["0.1 HU/d", "0.25 HU/d", "0.5 HU/d", "1 HU/d", "1 HU", "2 HU"],
@@ -237,9 +252,9 @@ def test_reference_ewma_run_lengths_match_literature(width, weight, shift, publi
 @pytest.mark.slow
 def test_cusum_chart_average_run_length_matches_theory(threshold, hu):
     days = first_alarms(
-        replace(POLICY, threshold=threshold), lambda _: hu, 0.0, 1500, 400 if hu else 120, "HU"
+        replace(TEXTBOOK, threshold=threshold), lambda _: hu, 0.0, 1500, 400 if hu else 120, "HU"
     )
-    expected = cusum_run_length(threshold, POLICY.slack, hu / POLICY.mean_sd)
+    expected = cusum_run_length(threshold, TEXTBOOK.slack, hu / POLICY.mean_sd)
     assert days.mean() == pytest.approx(expected, rel=0.1 if hu else 0.25)
 
 
@@ -252,11 +267,7 @@ def test_ewma_noise_chart_average_run_length_matches_theory(output):
     )
 
 
-def test_documented_false_alarm_rates_match_theoretical_run_lengths():
-    shares = [
-        1 - math.exp(-100 / cusum_run_length(threshold, POLICY.slack, 0)) for threshold in (5, 6, 7)
-    ]
-    assert shares == pytest.approx([0.18, 0.08, 0.03], abs=0.02)
+def test_ewma_false_alarm_rate_matches_its_theoretical_run_length():
     assert 1 - math.exp(-100 / ewma_run_length(POLICY.width, POLICY.weight, 0)) == pytest.approx(
         0.07, abs=0.01
     )
