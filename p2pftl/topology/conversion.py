@@ -10,11 +10,13 @@ from numbers import Real
 from typing import Any
 
 import networkx as nx
+import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, TopologyError, suggest_name
 from p2pftl.topology.edge_weights import BY_DIRECTION, WEIGHT, read_weights
 from p2pftl.topology.graph import (
+    EDGE_ATTRIBUTES,
     GraphSequence,
     Topology,
     build_graph,
@@ -25,6 +27,9 @@ from p2pftl.topology.graph import (
     warn_if_single_twin,
 )
 from p2pftl.topology.links import MAX_DELAY, LinkOverride
+
+UNUSED_ON_EDGES = f"{codes.INVALID_GRAPH_ATTRIBUTE} edge attribute"
+"""The start of the note on an attribute of the edges that has no effect."""
 
 _RANGES = {
     "latency": (0.0, MAX_DELAY, "seconds, at least 0"),
@@ -74,6 +79,14 @@ def convert_graph(
     directed = not all(graph.has_edge(b, a) for graph in graphs for a, b in graph.edges)
     edges = [[(positions[a], positions[b]) for a, b in one.edges if a != b] for one in graphs]
     plain = [build_graph(order, own, directed=directed) for own in edges]
+    for graph, named in zip(graphs, plain, strict=True):
+        default = graph.graph.get("edge_default", {})
+        named.graph[EDGE_ATTRIBUTES] = {
+            (names[a], names[b]): default | own
+            for a, others in graph.adjacency()
+            for b, own in others.items()
+            if default or own
+        }
     if weighted:
         for graph, named in zip(graphs, plain, strict=True):
             weights = read_weights(graph, where).items()
@@ -223,12 +236,33 @@ def read_link_values(
     return values
 
 
-def note_unused_attributes(graphs: Sequence[nx.Graph[Any]], weighted: bool) -> Iterable[str]:
-    """Yield a note for each attribute that has no effect, except those of drawing programs."""
+def read_own_values(attributes: Mapping[Any, object]) -> dict[str, Any]:
+    """Return the attributes of an edge that a scenario can store for a policy to read."""
+    plain = {
+        name: value.item() if isinstance(value, np.generic) else value
+        for name, value in attributes.items()
+        if isinstance(name, str) and name not in _DRAWING_ATTRIBUTES
+    }
+    return {
+        name: value
+        for name, value in plain.items()
+        if type(value) in (str, bool, int) or (type(value) is float and math.isfinite(value))
+    }
+
+
+def note_unused_attributes(
+    graphs: Sequence[nx.Graph[Any]], weighted: bool, stored: Iterable[str] = ()
+) -> Iterable[str]:
+    """Yield a note for each attribute that has no effect, except those of drawing programs.
+
+    Args:
+        stored: attributes of edges to leave out, because the scenario keeps them
+    """
     graph = graphs[0]
     nodes = [own for one in graphs for _, own in one.nodes(data=True)]
     edges = [own for one in graphs for _, _, own in one.edges(data=True)]
     used = {"node": {"region"}, "edge": {*_RANGES, WEIGHT} if weighted else {*_RANGES}}
+    used["edge"].update(stored)
     if all("name" in node for node in nodes):
         used["node"].add("name")
     for kind, elements in (("node", nodes), ("edge", edges)):

@@ -16,6 +16,7 @@ from p2pftl.topology.conversion import (
     name_twins,
     read_labels,
     read_link_values,
+    read_own_values,
     read_regions,
     sort_nodes,
 )
@@ -38,7 +39,8 @@ class EdgeList(TopologyPolicy):
 
     Attributes:
         edges: each is `[a, b]` or `[a, b, {latency: 0.2}]`, where a and b are twin names or whole
-            numbers. An edge may set latency, bandwidth, jitter, loss, duplication and weight
+            numbers. An edge may set latency, bandwidth, jitter, loss, duplication and weight,
+            and any other attribute for your `Selection`
         nodes: all nodes, which is only needed if some have no edge
         names: twin names for numbered nodes, in ascending order; by default from ct-01 on
         regions: the region of each node, for drawing
@@ -164,7 +166,8 @@ def _list_edges(graph: nx.Graph[Any], labels: Mapping[Any, Any], *, weighted: bo
     edges = []
     for source, target, own in graph.edges(data=True):
         attributes = graph.graph.get("edge_default", {}) | own
-        values = read_link_values(source, target, attributes, "topology", weighted=weighted)
+        values = read_own_values(attributes)
+        values |= read_link_values(source, target, attributes, "topology", weighted=weighted)
         values |= {WEIGHT: float(attributes[WEIGHT])} if weighted else {}
         ends = [labels[source], labels[target]]
         edges.append([*ends, values] if values else ends)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate
 from types import MappingProxyType
-from typing import Protocol
+from typing import Any, Protocol
 
 import networkx as nx
 
@@ -34,6 +34,10 @@ MAX_CACHED_PEERS = 1 << 22
 It is enough for 1,300 rounds of 1,000 twins with two neighbours.
 """
 
+EDGE_ATTRIBUTES = "attributes by direction"
+"""Graph attribute with the attributes of each (sender, receiver) in a converted graph."""
+
+_NO_OVERRIDE = LinkOverride()
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
@@ -151,6 +155,14 @@ class Topology:
     def get_weight(self, sender: str, receiver: str, round: int) -> float:
         """Return the weight of an edge of a weighted topology, or 0 if the round lacks the edge."""
         return float(get_weight(self.graph(round), sender, receiver) or 0.0)
+
+    def get_edge(self, sender: str, receiver: str, round: int) -> dict[str, Any]:
+        """Return the attributes that are stated for an edge, with the settings of its link."""
+        graph = self.graph(round)
+        link = vars(self.links.get((sender, receiver), _NO_OVERRIDE))
+        own = {key: value for key, value in link.items() if value != vars(_NO_OVERRIDE)[key]}
+        own |= graph.graph.get(EDGE_ATTRIBUTES, {}).get((sender, receiver), {})
+        return own | graph.get_edge_data(sender, receiver, default={})
 
     def neighbours(self, name: str, round: int = 0) -> tuple[str, ...]:
         """Return the twins that `name` can send to in `round`, sorted."""

@@ -6,8 +6,6 @@ from os import PathLike
 from pathlib import Path
 from typing import Any
 
-from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.policy_files import load_policy_class
 from p2pftl.experiments.api.images import ShapedArray
 from p2pftl.topology.graph import TopologyPolicy
@@ -88,13 +86,7 @@ def name_twins(twins: list[str], topology: Any, folder: Path) -> dict[str, Any]:
         folder: the scenario's folder, in which a topology's file is looked for
     """
     keys = topology if isinstance(topology, Mapping) else {"use": topology}
-    if keys.get("use") == "file":
-        problem = (
-            "a topology from a file has its own twin names, so the twins cannot be named after "
-            "the datasets"
-        )
-        raise UsageError(codes.INVALID_OPTIONS, problem, fix="choose another topology")
-    # A class of the user's names its twins itself, unless it takes names as ours do.
+    # A file or a class of the user's names its twins itself, unless it takes names as ours do.
     if set(keys.get("names") or ()) == set(twins) or not _takes_names(keys.get("use"), folder):
         return {}
     return {"names": twins} | ({"use": "complete"} if topology is None else {})
@@ -102,5 +94,5 @@ def name_twins(twins: list[str], topology: Any, folder: Path) -> dict[str, Any]:
 
 def _takes_names(use: object, folder: Path) -> bool:
     if not (isinstance(use, str) and ":" in use):
-        return True
+        return use != "file"
     return "names" in inspect.signature(load_policy_class(use, folder, TopologyPolicy)).parameters

@@ -121,7 +121,8 @@ def _convert_graphs(value: Any) -> dict[str, Any]:
         problem = f"the graph's {len(edges):,} edges do not fit into a scenario file"
         fix = 'save it by networkx.write_edgelist, and pass {"use": "file", "path": "g.edgelist"}'
         raise TopologyError(codes.GRAPH_TOO_LARGE, problem, where="topology", fix=fix)
-    for note in note_unused_attributes(graphs, weighted):
+    stored = {name for edge in edges for attributes in edge[2:] for name in attributes}
+    for note in note_unused_attributes(graphs, weighted, stored):
         notices.warning("note %s", note)
     return section | keys
 
