@@ -66,6 +66,7 @@ nav:
       - Simulate:
           - how-to/pretrained.md
           - how-to/networks.md
+          - how-to/peers.md
           - how-to/runs.md
           - how-to/segment.md
           - how-to/detect.md

@@ -107,7 +107,8 @@ def _try_method(method: str, settings: list[str]) -> str:
         if error.code not in CONFLICTS:  # the column itself is wrong
             raise
         return "conflict"
-    if not (scenario.pace.lockstep or scenario.uses_gossip) and scenario.cloud:
+    has_rounds = scenario.cloud and not scenario.cloud.coordinator.is_asynchronous
+    if has_rounds and not (scenario.pace.lockstep or scenario.uses_gossip):
         return "conflict"  # the twins wait for the server in every round
     return "dropped" if scenario.dropped_presets else "works"
 

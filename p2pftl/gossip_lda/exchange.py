@@ -231,7 +231,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         current = twin.get_round()
         if not missing or current.number + 1 < twin.settings.rounds:
             return False
-        receivers, _, _ = twin.inbox.find_partners(current.number)
+        receivers, _, _ = twin.peers.find_partners(current.number)
         unreachable = missing.intersection(receivers) - current.arrival_times.keys()
         basis = self.calibration.compute_basis(self.store, is_final=True)
         neighbours = (

@@ -124,7 +124,7 @@ class Replica:
             keys = keys[-(self.state.news + REPEATED_STAMPS) :]
         inventory = self.store.pack_inventory(keys)
         self.state.news = 0
-        for receiver in self.twin.inbox.find_partners(number)[0]:
+        for receiver in self.twin.peers.find_partners(number)[0]:
             self.twin.send_message(now, receiver, "inventory", inventory)
 
     def check(self, update: ReceivedUpdate) -> None:

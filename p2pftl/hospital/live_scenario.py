@@ -44,6 +44,7 @@ from p2pftl.topology.links import Link
 from p2pftl.topology.uplink import Uplinks
 from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.security.keys import KeyStore
+from p2pftl.twin.selection import Selection
 
 SIMULATED_KEYS = (
     "incidents",
@@ -269,6 +270,14 @@ def _find_unsupported_settings(scenario: Scenario) -> Iterator[tuple[str, str, s
         yield "stop", problem, "set stop: null"
     if scenario.training.function:
         yield "training.function", "only simulations call your own training loop", "leave it out"
+    if isinstance(scenario.partners, Selection) and scenario.partners.uses_patients:
+        problem = "the choice of peers depends on a site's patients, and other sites would see it"
+        yield "partners", problem, "use a policy without `uses_patients`, such as fastest"
+    if scenario.cloud and scenario.cloud.coordinator.is_asynchronous:
+        yield "cloud", "an asynchronous server exists only in a simulation", "use method: fedavg"
+    if scenario.evaluate.measure:
+        problem = "these measurements need all twins' models, which no process sees in live mode"
+        yield "evaluate.measure", problem, "leave it out"
     if scenario.duration:
         yield "duration", "live sites share no virtual clock", "set duration: null"
     for name, twin in scenario.twins.items():

@@ -82,6 +82,7 @@ _EXPORTS = {
     ],
     "twin.io": ["Receipt"],
     "twin.gossip": ["PlainExchange"],
+    "twin.selection": ["Neighbour", "PeerView", "Selection"],
     "twin.transport.mailbox": ["ReceivedUpdate"],
     "twin.transport.messages": ["MessageHeader"],
     "twin.twin": ["Twin"],

@@ -82,6 +82,9 @@ from p2pftl.twin.interfaces import RawCodec as RawCodec
 from p2pftl.twin.interfaces import SharedModel as SharedModel
 from p2pftl.twin.interfaces import WeightedUpdate as WeightedUpdate
 from p2pftl.twin.io import Receipt as Receipt
+from p2pftl.twin.selection import Neighbour as Neighbour
+from p2pftl.twin.selection import PeerView as PeerView
+from p2pftl.twin.selection import Selection as Selection
 from p2pftl.twin.transport.mailbox import ReceivedUpdate as ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader as MessageHeader
 from p2pftl.twin.twin import Twin as Twin

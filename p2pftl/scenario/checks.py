@@ -37,6 +37,7 @@ from p2pftl.topology.device_incidents import KernelChange, SoftwareUpgrade, conv
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import Crash, CutLink, SlowLink
 from p2pftl.topology.timeline import check_incidents
+from p2pftl.twin.selection import Selection, find_selection_conflicts
 
 # Conflicts of these keys are reported first, because changing another policy cannot resolve them.
 _LEADING_KEYS = ("task", "data", "privacy", "secure_aggregation")
@@ -98,6 +99,8 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
         return
     yield from _caused_by("exchange", _check_directions(scenario, topology))
     yield from _caused_by("topology", _check_edge_weights(scenario, topology))
+    if isinstance(scenario.partners, Selection):
+        yield from _caused_by("partners", _check_selection(scenario, topology))
     yield from _check_site_tests(scenario, topology.names)
     yield from _check_twin_names(scenario, topology.names)
     yield from find_attack_conflicts(scenario, topology.names)
@@ -437,6 +440,20 @@ def _check_edge_weights(scenario: Scenario, topology: Topology) -> Iterator[Conf
     if not (topology.static or scenario.pace.lockstep):
         problem = f"{reason} of each round, but asynchronous twins merge the models of any round"
         yield Conflict("pace", problem, "use pace: synchronous")
+
+
+def _check_selection(scenario: Scenario, topology: Topology) -> Iterator[Conflict]:
+    """Check the settings of twins that choose and weigh their peers."""
+    yield from find_selection_conflicts(scenario)
+    value, default = read_setting(scenario, "mixing")
+    if value != default:
+        yield Conflict("mixing", "the policy under `partners` sets the weights")
+    if topology.weighted:
+        problem = "the policy under `partners` sets the weights, and can read those of the edges"
+        yield Conflict("topology", problem, "leave out `weighted`")
+    if topology.directed:
+        problem = "the graph has one-way edges, but these twins ask their neighbours for models"
+        yield Conflict("topology", problem, "give every edge both directions")
 
 
 def _check_site_tests(scenario: Scenario, twins: Sequence[str]) -> Iterator[Conflict]:

@@ -22,6 +22,7 @@ from p2pftl.twin.client_sampling import ClientSampling
 from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
 from p2pftl.twin.interfaces import FINGERPRINT_LENGTH, DeviceStatus
 from p2pftl.twin.messaging import find_round_partners
+from p2pftl.twin.selection import Selection
 from p2pftl.twin.transport.messages import MessageHeader
 from p2pftl.twin.transport.wire_format import measure_header
 
@@ -45,6 +46,10 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> PredictedCo
     training = _predict_longest_training(federation, layout)
     messages = messages_per_round * exchanges
     size = messages * message_size
+    if isinstance(federation.settings.partners, Selection):  # a choice goes to every neighbour
+        models = _count_asked_models(federation, federation.settings.partners) * exchanges
+        size = messages * header_size + models * message_size
+        messages += models
     seconds = training * rounds + transit * (exchanges if lockstep else 1)
     seconds += _predict_extraction_delay(federation, layout)
     if not lockstep:  # a twin trains while its last model is leaving
@@ -291,6 +296,12 @@ def _count_messages_per_round(federation: Federation) -> float:
         for name in federation.topology.names
     )
     return messages / len(rounds)
+
+
+def _count_asked_models(federation: Federation, policy: Selection) -> float:
+    """Return the mean number of models that all twins ask for in a round, at most."""
+    rounds = federation.typical_receivers
+    return fmean(sum(policy.count_peers(len(own)) for own in one.values()) for one in rounds)
 
 
 def predict_training_time(

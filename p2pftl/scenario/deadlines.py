@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from p2pftl.core.params import ParameterLayout
+from p2pftl.learning.interfaces import FORWARD_COST
 from p2pftl.policies.pace import DEFAULT_DEADLINE
 from p2pftl.scenario.cost import (
     MAX_INSPECTED_ROUNDS,
@@ -31,6 +32,7 @@ from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.links import Link
 from p2pftl.topology.uplink import predict_sending_time
 from p2pftl.twin.messaging import find_round_partners
+from p2pftl.twin.selection import Selection
 from p2pftl.twin.settings import ProtocolSettings
 
 SAFETY_FACTOR = 2
@@ -77,7 +79,8 @@ class DeadlinePlanner:
     def list_warnings(self) -> list[str]:
         """Warn of each configured timeout that a twin is predicted to exceed."""
         limits = self._find_tight_deadlines()
-        if not limits:
+        # A twin with a `Selection` may avoid the slow links, so nothing can be predicted.
+        if not limits or isinstance(self.federation.scenario.partners, Selection):
             return []
         late: dict[str, dict[str, float]] = {key: {} for key in limits}
         for key, twin, seconds in self._predict_waits():
@@ -171,7 +174,20 @@ class DeadlinePlanner:
             return training
         delay = max(link.latency + link.jitter for link in self._links)
         slowdown = network.bound_link_slowdown(to_cloud=False)
+        if isinstance(federation.scenario.partners, Selection):  # a request precedes the model
+            training += slowdown * delay + self._bound_scoring(federation.scenario.partners)
         return training + slowdown * (self._hops * delay + self._queueing_time)
+
+    def _bound_scoring(self, policy: Selection) -> float:
+        """Return the longest time in which a twin scores its own and all its peers' models."""
+        federation = self.federation
+        seconds = policy.uses_patients * FORWARD_COST * federation.settings.seconds_per_sample
+        return seconds * max(
+            (1 + policy.count_peers(len(federation.topology.possible_neighbours(name))))
+            * (federation.settings.max_samples[name] + len(shard.validation))
+            / federation.scanners[name].speed
+            for name, shard in federation.shards.items()
+        )
 
     @cached_property
     def _hops(self) -> float:
@@ -231,7 +247,7 @@ class DeadlinePlanner:
             pace = scenario.pace.with_default_deadline(math.inf)
             limit = pace.closing_time(0.0, all_received=False)
             deadlines.append(("pace.deadline", limit, self._bound_partner_wait()))
-        if scenario.cloud:
+        if scenario.cloud and not scenario.cloud.coordinator.is_asynchronous:
             deadlines.append(("cloud.deadline", scenario.cloud.deadline, self._bound_cloud_wait()))
             deadlines.append(("cloud.wait", scenario.cloud.wait, self._bound_cloud_wait()))
         return {key: seconds for key, seconds, bound in deadlines if seconds and seconds < bound}

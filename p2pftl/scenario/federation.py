@@ -309,6 +309,7 @@ class Federation:
             panel_sites=self._draw_panel_sites(),
             can_stop_early=scenario.stop is not None,
             threads=scenario.compute.threads,
+            observes_models=bool({"consensus", "average"} & {*scenario.evaluate.measure}),
             absent_rounds=self.simulated_network.list_absent_rounds(),
             cloud_overrules_gossip=bool(
                 strategy and (strategy.robust_rule or strategy.forms_clusters)

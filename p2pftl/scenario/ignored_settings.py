@@ -148,8 +148,8 @@ def _list_unused_exchange_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, 
     cloud = scenario.cloud
     if cloud and not scenario.uses_gossip:
         yield _GOSSIP_KEYS, "the twins exchange models only with the server (see `cloud`)"
-        if not scenario.pace.lockstep:
-            yield ("pace",), "twins always wait for the server (see `cloud.wait`)"
+        if not (scenario.pace.lockstep or cloud.coordinator.is_asynchronous):
+            yield ("pace",), "this server waits for all twins, unlike that of method: fedbuff"
         if cloud.links:
             yield ("links",), "all messages use cloud.links"
     if not cloud:

@@ -19,6 +19,7 @@ References:
 - `scaffold`: Karimireddy et al. 2020, https://arxiv.org/abs/1910.06378
 - `fedavgm`: Hsu, Qi and Brown 2019, https://arxiv.org/abs/1909.06335
 - `fedadam`: Reddi et al. 2021, https://arxiv.org/abs/2003.00295
+- `fedbuff`: Nguyen et al. 2022, https://arxiv.org/abs/2106.06639
 - `clustered`: Sattler et al. 2020, https://arxiv.org/abs/1910.01991
 - `universal`, `gossip_universal` (RegMean): Jin et al. 2023, https://arxiv.org/abs/2212.09849
 - `def_kt`: Li, Li and Varshney 2021, "Decentralized Federated Learning via Mutual Knowledge
@@ -175,6 +176,9 @@ METHODS = {
     ),
     "fedavgm": _no_gossip("FedAvg with server momentum (Hsu 2019)", "fedavgm"),
     "fedadam": _no_gossip("FedAvg with Adam on the server (Reddi 2021)", "fedadam"),
+    "fedbuff": _no_gossip(
+        "an asynchronous server with a buffer (Nguyen 2022)", "fedbuff", pace="asynchronous"
+    ),
     "clustered": _no_gossip("clustered federated learning (Sattler 2020)", "clustered"),
     "universal": Method(
         "local models merged by RegMean through a server (Jin 2023)",

@@ -47,6 +47,7 @@ from p2pftl.scenario.public_images import read_distillation_images
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.simulated_network import SimulatedNetwork
+from p2pftl.twin.asynchronous_cloud import AsynchronousCloud
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.gossip import PlainExchange
 from p2pftl.twin.io import Peer
@@ -161,7 +162,8 @@ class ParticipantFactory:
             initial = (task or self._build_cloud_task()).initial_parameters()
         topology = self.simulated_network.topology
         keys = self.keys.get_keys(CLOUD)
-        build = SecureCloud if self.settings.secure_aggregation else Cloud
+        build: type[Cloud] = AsynchronousCloud if coordinator.is_asynchronous else Cloud
+        build = SecureCloud if self.settings.secure_aggregation else build
         memory = coordinator.create_memory(
             task.initial_parameters if task else self._build_initial_model
         )
@@ -233,6 +235,7 @@ class ParticipantFactory:
             description=self.describe_twin(name, cohorts),
             privacy=self._build_privacy_budget(name, task),
             ledger=ledger,
+            speed=self.get_speed(name),
         )
 
     def describe_twin(self, name: str, cohorts: Mapping[str, Cohort]) -> dict[str, Any]:

@@ -73,9 +73,11 @@ from p2pftl.scenario.push_sum_shares import describe_unequal_shares, predict_sha
 from p2pftl.scenario.robustness import describe_robustness, has_mutual_partners
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.twin_section import locate_model_errors
+from p2pftl.topology.conversion import UNUSED_ON_EDGES
 from p2pftl.topology.graph import NO_GRAPH
 from p2pftl.topology.layout import compute_positions
 from p2pftl.twin.security.keys import KeyStore
+from p2pftl.twin.selection import Selection
 from p2pftl.twin.settings import ProtocolSettings
 
 POLICIES = (
@@ -501,6 +503,8 @@ class Plan(Federation):
         if sampling := self.settings.sampling:
             facts["sampled"] = sampling.count
             facts["others_sleep"] = self.settings.unsampled_sleep
+        if cloud.coordinator.is_asynchronous:
+            facts["buffer"] = cloud.coordinator.count_buffered_uploads(len(self.topology.names))
         return facts
 
     def _describe_topology(self) -> TopologyInfo:
@@ -519,13 +523,18 @@ class Plan(Federation):
 
         mixing = None if topology.weighted else self.scenario.mixing
         facts = summarize_graph([topology.graph(k) for k in range(rounds)], mixing)
+        rule = get_policy_name(mixing) if mixing else "the edges' weights"
+        own_notes = topology.notes
+        if isinstance(self.scenario.partners, Selection):  # which may read any attribute of an edge
+            rule = f"set by {get_policy_name(self.scenario.partners)}; with all neighbours: {rule}"
+            own_notes = tuple(one for one in own_notes if not one.startswith(UNUSED_ON_EDGES))
         return self._describe_partners() | {
             "kind": topology.kind,
             **facts,
-            "mixing": get_policy_name(mixing) if mixing else "the edges' weights",
+            "mixing": rule,
             "static": topology.static,
             "directed": topology.directed,
-            "notes": [*topology.notes, *facts["notes"], *notes],
+            "notes": [*own_notes, *facts["notes"], *notes],
         }
 
     def _describe_partners(self) -> TopologyInfo:
@@ -533,6 +542,12 @@ class Plan(Federation):
         partners = self.scenario.partners
         if partners.chooses_all or partners.chooses_none:
             return {}
+        if isinstance(partners, Selection):
+            asked = max(
+                partners.count_peers(len(own)) for own in self.typical_receivers[0].values()
+            )
+            limit = "the predicted time is that of the slowest links"
+            return {"partners": f"a twin asks up to {asked} neighbours for their models; {limit}"}
         reply = "do not send back"
         if has_mutual_partners(self.scenario, self.topology):
             reply = "send back"

@@ -141,7 +141,8 @@ class Scenario:
         aggregator: how a twin merges received models into its own. Live gossip defaults to
             geometric_median where its protocol allows that (docs/how-to/attacks.md)
         codec: how the parameters of a model are encoded for sending
-        partners: which neighbours a twin exchanges models with in a round
+        partners: which neighbours a twin exchanges models with in a round. fastest and evidence
+            also set the weights
         pace: how long a twin waits for the models of its neighbours
         mixing: weight of each neighbour when models are merged
         update_filter: whether the twins and the cloud reject absurdly large and inverted models,

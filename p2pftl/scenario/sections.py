@@ -126,7 +126,7 @@ class CloudSection(Component):
         """Return the cloud's protocol settings, with the default times of live mode."""
         deadline = self.deadline or DEFAULT_CLOUD_DEADLINE
         wait = self.wait or 2 * max(deadline, DEFAULT_CLOUD_DEADLINE)
-        return CloudSettings(self.every, wait, deadline)
+        return CloudSettings(self.every, wait, deadline, self.coordinator.is_asynchronous)
 
 
 @dataclass(frozen=True)
@@ -152,6 +152,10 @@ class EvaluateSection(Component):
             positive validation images (for a detector, of the findings)
         subgroups: columns of `data.manifest` by which the report breaks down a classifier's
             results. Numeric columns are binned near their quartiles
+        measure: further measurements, for `run.curves`, the report and `compare`. After each
+            evaluated round: the "consensus" distance, and the test scores of the twins' "average"
+            model. At the end: each twin's model on the test patients of all "sites". "peers" adds
+            the weights of each merge
     """
 
     every: Annotated[int, Ge(1)] = 1
@@ -160,8 +164,19 @@ class EvaluateSection(Component):
     threshold: Annotated[float, Gt(0), Lt(1)] | Literal["youden"] | None = None
     sensitivity: Annotated[float, Gt(0), Le(1)] | None = None
     subgroups: tuple[str, ...] = ()
+    measure: tuple[Literal["consensus", "average", "sites", "peers"], ...] = ()
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        if scenario.own_models and {*self.measure} - {"peers"}:
+            problem = "models are compared only if all twins have the same network"
+            yield Conflict("evaluate.measure", problem, "measure only peers")
+        has_site_tests = any(metric.test == "own" for metric in scenario.all_metrics)
+        if "sites" in self.measure and not has_site_tests:
+            problem = "the sites have no test patients of their own with common classes"
+            yield Conflict("evaluate.measure", problem, "leave out sites")
+        if "average" in self.measure and scenario.task.has_private_heads:
+            problem = "each twin has a head for its own classes, so there is no average model"
+            yield Conflict("evaluate.measure", problem, "leave out average")
         if self.threshold is not None and self.sensitivity is not None:
             problem = "evaluate.sensitivity and evaluate.threshold are both set"
             yield Conflict("evaluate.sensitivity", problem, "keep one")

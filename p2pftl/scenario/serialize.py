@@ -44,6 +44,8 @@ def dump_settings(scenario: Scenario) -> dict[str, Any]:
         for key in COMPUTE_KEYS:
             if twin[key] is None:
                 del twin[key]
+    if not scenario.evaluate.measure:
+        del plain["evaluate"]["measure"]
     return plain
 
 

@@ -21,7 +21,7 @@ from p2pftl.twin.checkpoint import CHECKPOINT_TYPES, PeerCheckpoint
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.jobs import ScoringJob, TrainingOutcome
 from p2pftl.twin.sealing import Sealer
-from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader, PlainMessage
+from p2pftl.twin.transport.messages import CHOICE, ROUND_KINDS, MessageHeader, PlainMessage
 from p2pftl.twin.transport.wire_format import Message
 from p2pftl.twin.twin import Twin
 
@@ -260,6 +260,7 @@ class SimulatedParticipant:
         sent = events.MessageSent(
             t=header.sent_at, twin=name, to=header.receiver, round=header.round, bytes=size,
             arrives=transit.arrives, lost=transit.lost, copies=transit.copies,
+            is_choice=header.kind == CHOICE,
         )  # fmt: skip
         self._events.append(sent)
         if transit.arrives is not None:
@@ -319,7 +320,7 @@ class SimulatedParticipant:
     def _bound_next_send(self, upcoming: float) -> tuple[float, float]:
         """Return the participant's earliest next send time, and its shortest reply delay."""
         twin = self.twin
-        if twin is None or twin.exchange.replies_at_once:
+        if twin is None or twin.exchange.replies_at_once or twin.peers.replies_at_once:
             return upcoming, 0.0
         if twin.has_sent_last_update:
             return math.inf, math.inf

@@ -298,7 +298,8 @@ class AbsenceRule:
         """Decide which of the round's senders to wait for, once the twin has all its receipts."""
         current = self._twin.get_round()
         silences = self.attendance.silences
-        reachable = senders
+        peers = self._twin.peers
+        reachable = sorted({*senders} - peers.unreachable)
         if not current.directed:
             # A partner whose message is in time here closes its round at most one deadline later.
             latest = current.closes + (current.closes - current.sent_at)
@@ -308,7 +309,7 @@ class AbsenceRule:
         current.expected_senders = frozenset(
             name for name in reachable if silences.get(name, 0) < patience
         )
-        if senders and not current.expected_senders:
+        if (senders or peers.is_cut_off) and not current.expected_senders:
             self._go_on_alone()
 
     def join_late(self, round: int) -> None:
@@ -436,7 +437,7 @@ class AbsenceRule:
         twin = self._twin
         if twin.settings.partners.is_fixed or not twin.settings.pace.lockstep:
             return False
-        _, senders, _ = twin.inbox.find_partners(round)
+        _, senders, _ = twin.peers.find_partners(round)
         return not senders and bool(twin.topology.in_neighbours(twin.name, round))
 
 

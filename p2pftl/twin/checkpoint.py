@@ -34,6 +34,7 @@ from p2pftl.twin.interfaces import (
     WeightedUpdate,
 )
 from p2pftl.twin.messaging import StartedTraining
+from p2pftl.twin.peer_state import PEER_TYPES, PeerState
 from p2pftl.twin.transport.mailbox import MailboxState, ReceivedUpdate, SeenMessages
 from p2pftl.twin.transport.messages import MessageHeader
 from p2pftl.twin.transport.round_proofs import RoundProof
@@ -150,6 +151,7 @@ class TwinState:
         best_model: the best model so far, None if there is none
         private_steps: steps of DP-SGD spent, see `PrivacyBudget`
         algorithm_state: the values that the twin's algorithms keep
+        peers: the lasting part of `Peers.save_state`
     """
 
     incarnation: int
@@ -168,6 +170,7 @@ class TwinState:
     private_steps: int = 0
     algorithm_state: AlgorithmState = field(default_factory=AlgorithmState)
     attendance: Attendance = field(default_factory=Attendance)
+    peers: object = None
 
     @property
     def vector(self) -> Vector:
@@ -197,7 +200,7 @@ class TwinState:
             CheckpointError: E502 if it is damaged, E505 if it has another schema
         """
         state: TwinState = unpack_state(
-            data, [cls, AlgorithmState, Attendance, BestModel, LateTraining, LinkState]
+            data, [cls, AlgorithmState, Attendance, BestModel, LateTraining, LinkState, PeerState]
         )
         return state
 
@@ -251,6 +254,7 @@ class TwinCheckpoint:
         last_merged: round in which each peer's update was merged last
         exchange: see `Exchange.save_state`
         attack_hooks: see `AttackHooks.save_state`
+        peers: see `Peers.save_state`
     """
 
     state: TwinState
@@ -266,6 +270,7 @@ class TwinCheckpoint:
     round_proofs: list[RoundProof]
     exchange: object
     attack_hooks: object
+    peers: object = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -277,6 +282,7 @@ class CloudCheckpoint:
         uploads: the uploads that still await a reply, by twin
         latest_rounds: round of each twin's newest upload
         closes: the deadline for further uploads, in seconds
+        buffer: the `UploadBuffer` of an asynchronous cloud
     """
 
     state: CloudState
@@ -287,6 +293,7 @@ class CloudCheckpoint:
     closes: float
     mailbox: MailboxState
     round_proofs: list[RoundProof]
+    buffer: object = None
 
 
 PeerCheckpoint = TwinCheckpoint | CloudCheckpoint
@@ -315,5 +322,6 @@ CHECKPOINT_TYPES = (
     TwinCheckpoint,
     TwinState,
     WeightedUpdate,
+    *PEER_TYPES,
 )
 """The dataclasses in a `PeerCheckpoint`, without the `state_types` of a twin's parts."""

@@ -23,11 +23,16 @@ class Upload:
     Attributes:
         values: values of the elements in `ranges`
         ranges: element ranges of the model's flat vector
+        start: the same elements of the model that the twin trained from; only for a strategy that
+            `is_asynchronous`
+        staleness: the number of aggregations since that model
     """
 
     values: Vector
     ranges: Ranges
     samples: int
+    start: Vector | None = None
+    staleness: int = 0
 
 
 @dataclass(frozen=True)
@@ -55,6 +60,9 @@ class Coordinator(Component, ABC):
     Attributes:
         forms_clusters: whether the strategy keeps several models. If so, the update filter accepts
             uploads that disagree with the majority.
+        is_asynchronous: whether the cloud answers each upload at once with `get_twin_model`, and
+            aggregates after every `count_buffered_uploads`. The keys of `uploads` are then numbers
+            in the order of arrival, because a twin can have several.
         is_mean: see `Aggregator`
         needs_only_mean: whether the result stays the same when every upload is replaced by the mean
             of all uploads, as under secure aggregation. The flag is not inherited, so each class
@@ -77,6 +85,7 @@ class Coordinator(Component, ABC):
     """
 
     forms_clusters: ClassVar[bool] = False
+    is_asynchronous: ClassVar[bool] = False
     is_mean: ClassVar[bool] = False
     needs_only_mean: ClassVar[bool] = False
 
@@ -89,6 +98,10 @@ class Coordinator(Component, ABC):
     def aggregations_before_clustering(self) -> int:
         """The number of aggregations for which a clustering strategy acts like FedAvg."""
         return 0
+
+    def count_buffered_uploads(self, twins: int) -> int:
+        """Return the uploads for one aggregation of a strategy that `is_asynchronous`."""
+        return 1
 
     def create_memory(self, build_initial_model: Callable[[], Vector]) -> CoordinatorMemory:
         """Return the memory for the first call of `aggregate`. By default, it is empty.

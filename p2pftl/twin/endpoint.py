@@ -16,7 +16,7 @@ from p2pftl.twin.message_checks import check_header_plausible
 from p2pftl.twin.messaging import make_message_number
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
-from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader, PlainMessage
+from p2pftl.twin.transport.messages import CHOICE, ROUND_KINDS, MessageHeader, PlainMessage
 from p2pftl.twin.transport.round_proofs import RoundProof, RoundProofs
 from p2pftl.twin.transport.wire_format import measure_header
 
@@ -112,7 +112,7 @@ class Endpoint:
             ), None  # fmt: skip
         return MessageReceived(
             t=t, twin=self.name, sender=sender, round=header.round, bytes=message.size,
-            staleness=t - update.header.sent_at,
+            staleness=t - update.header.sent_at, is_choice=header.kind == CHOICE,
         ), update  # fmt: skip
 
     def _add_proof(self, proof: RoundProof) -> None:

@@ -40,6 +40,7 @@ class PlainExchange(Exchange[None]):
     def aggregate(self, now: float) -> None:
         merge = ModelMerge(self.twin, now, self.twin.inbox.take_messages())
         merge.filter_updates()
+        merge.reweigh()
         merge.drop_superseded_updates()
         merge.aggregate(merge.updates)
         merge.finish(len(merge.updates))

@@ -16,11 +16,11 @@ from p2pftl.twin.messaging import (
     find_missed_round,
     find_next_round,
     find_peers_not_to_wait_for,
-    find_round_partners,
     is_ready_to_merge,
 )
+from p2pftl.twin.peer_state import Choice
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
-from p2pftl.twin.transport.messages import ROUND_KINDS
+from p2pftl.twin.transport.messages import CHOICE, ROUND_KINDS
 
 if TYPE_CHECKING:
     from p2pftl.twin.twin import Twin
@@ -31,18 +31,6 @@ class Inbox:
 
     def __init__(self, twin: Twin) -> None:
         self._twin = twin
-
-    def find_partners(self, round: int) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
-        """Return a round's receivers, its expected senders, and whether edges are directed.
-
-        A twin that is not a current member is never expected to send. As a receiver it is treated
-        as offline. See `find_round_partners`.
-        """
-        twin = self._twin
-        receivers, senders, directed = find_round_partners(
-            twin.topology, twin.settings, twin.name, round
-        )
-        return receivers, tuple(filter(twin.keys.has_public_keys, senders)), directed
 
     def check(self, update: ReceivedUpdate) -> None:
         """Raise a MessageError for a message that the twin cannot use."""
@@ -56,6 +44,8 @@ class Inbox:
             )
         twin.absence.attendance.record_message(update.header.sender)
         twin.exchange.check(update)
+        if update.header.kind == CHOICE and not twin.settings.exchange:
+            Choice.from_bytes(update.payload.raw, len(twin.settings.everyone))
         if update.header.kind in ROUND_KINDS:
             check_arrived_in_time(
                 update, twin.current_round, twin.settings, twin.completed, retired=twin.retired
@@ -154,5 +144,5 @@ class Inbox:
         ahead = {one.header.sender for one in twin.mailbox.waiting if one.header.round > last + 1}
         if not ahead or last < 0:
             return True
-        _, senders, _ = self.find_partners(last)
+        _, senders, _ = twin.peers.find_partners(last)
         return all(twin.outbox.last_merged.get(name) == last for name in set(senders) - ahead)

@@ -9,7 +9,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from p2pftl.core.events import Event, PredictionsRecorded, Scored, fits_prediction_limit
+from p2pftl.core.events import (
+    Event,
+    ModelObserved,
+    PredictionsRecorded,
+    Scored,
+    fits_prediction_limit,
+)
 from p2pftl.core.params import Vector
 from p2pftl.learning.interfaces import (
     CurrentData,
@@ -140,7 +146,11 @@ class ScoringJob:
         """
         vector = self.model.vector
         with use_threads(self.settings.threads):
-            return [event for split in self.splits for event in self._score(vector, split)]
+            found = [event for split in self.splits for event in self._score(vector, split)]
+        if self.settings.observes_models:
+            values = vector.tobytes()
+            found.append(ModelObserved(t=self.t, twin=self.twin, round=self.round, values=values))
+        return found
 
     def _score(self, vector: Vector, split: str) -> Iterator[Event]:
         settings = self.settings

@@ -52,9 +52,10 @@ from p2pftl.core.params import Ranges, Vector, scatter_ranges
 from p2pftl.learning.interfaces import CurrentData, Teacher
 from p2pftl.topology.graph import Topology
 from p2pftl.twin.absence import Role, RoundState
-from p2pftl.twin.interfaces import EdgeEnd, SharedModel, WeightedUpdate
+from p2pftl.twin.interfaces import SharedModel, WeightedUpdate
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate, keep_latest_updates
+from p2pftl.twin.transport.messages import MessageHeader
 
 
 @dataclass(frozen=True)
@@ -219,7 +220,7 @@ def weight_updates(
     settings: ProtocolSettings,
     t: float,
     align: Callable[[ReceivedUpdate], Vector],
-    topology: Topology,
+    get_weight: Callable[[MessageHeader, int, int], float],
 ) -> tuple[list[WeightedUpdate], set[str]]:
     """Compute the weight of each received update.
 
@@ -230,6 +231,7 @@ def weight_updates(
         current: current round of the receiver
         t: time of merging, virtual s
         align: returns the values of an update for the receiver's shared elements
+        get_weight: see `Peers.get_weight`
 
     Returns:
         The updates to merge, and the senders whose update is not merged because it is withheld or
@@ -259,11 +261,7 @@ def weight_updates(
             # In a time-varying topology, updates from former neighbours may be waiting too.
             own_degree = max(current.degree, len(updates))
             peer_degree = max(header.degree, 1)
-        if topology.weighted:
-            weight = topology.get_weight(header.sender, header.receiver, current.number)
-        else:
-            own_end = EdgeEnd(own_degree, current.device_status)
-            weight = settings.mixing.weight(own_end, EdgeEnd(peer_degree, header.device_status))
+        weight = get_weight(header, own_degree, peer_degree)
         if weight == 0.0 and not uses_all:
             unused.add(header.sender)
             continue

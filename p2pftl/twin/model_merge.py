@@ -30,6 +30,7 @@ def take_current_model(twin: Twin, now: float) -> None:
     """
     merge = ModelMerge(twin, now, [*_read_models(twin, now)])
     merge.filter_updates()
+    merge.reweigh()
     current = twin.get_round()
     if current.takes_cloud_model and (reply := current.cloud_reply):
         merge.take_cloud_model(reply)
@@ -78,7 +79,7 @@ class ModelMerge:
         self._weights: dict[str, float] = {}
         current = twin.get_round()
         self.updates, self._unused = weight_updates(
-            messages, current, twin.settings, now, self._align_update, twin.topology
+            messages, current, twin.settings, now, self._align_update, twin.peers.get_weight
         )
         twin.outbox.record_merged(self.updates)
 
@@ -114,6 +115,12 @@ class ModelMerge:
         self._unused |= refused
         # Each model that the filter refused counts as one of the attackers that the rule expects.
         self._aggregator = self._aggregator.discount_attackers(len(refused))
+
+    def reweigh(self) -> None:
+        """Let the twin's policy revise the weights, now that it can see the models."""
+        senders = {update.sender for update in self.updates}
+        self.updates = self._twin.peers.reweigh(self._now, self.updates)
+        self._unused |= senders - {update.sender for update in self.updates}
 
     def drop_superseded_updates(self) -> None:
         """Keep only each sender's newest model, and add the mass of the others to the twin's.
@@ -163,7 +170,7 @@ class ModelMerge:
                 for update in self.updates
                 if update.round == newest or not twin.settings.pace.lockstep
             }
-            self._weights = dict.fromkeys(latest, 1 / len(latest))
+            self._weights = twin.peers.divide_own_weight(latest)
             self.updates = list(latest.values())
             models = [update.model.vector for update in self.updates]
             mean = weighted_sum(models, list(self._weights.values()))
@@ -190,7 +197,7 @@ class ModelMerge:
             # No weight tells how much distillation takes from the teachers.
             merged = replace(merged, rounds_held=current.number + 1)
         twin.emit(merged)
-        twin.finish_round(now, received, is_left_out=is_left_out)
+        twin.peers.finish_round(now, received, is_left_out=is_left_out)
 
     def _align_update(self, update: ReceivedUpdate) -> Vector:
         model = self._twin.model

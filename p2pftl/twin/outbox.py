@@ -27,6 +27,7 @@ class Outbox:
 
     Attributes:
         seq: number of messages sent in this incarnation
+        bytes_sent: by this object, also between rounds
         last_merged: round in which each peer's update was merged last, which its header tells it
         unconfirmed: receiver of each update or upload that awaits its receipt, by message number
         excuses: numbers of the headers for skipped rounds that await their receipts
@@ -36,6 +37,7 @@ class Outbox:
     def __init__(self, twin: Twin) -> None:
         self._twin = twin
         self.seq = 0
+        self.bytes_sent = 0
         self.last_merged: dict[str, int] = {}
         self.unconfirmed: dict[int, str] = {}
         self.excuses: set[int] = set()
@@ -97,6 +99,7 @@ class Outbox:
             self.own_receipts.append(io.Receipt(number, header.sent_at))
         else:
             send = twin.endpoint.send(header, payload, patience, carried)
+            self.bytes_sent += send.message.size
             if current := twin.current_round:  # an exchange may reply after the last round
                 current.bytes_sent += send.message.size
             twin.emit(send)
@@ -117,7 +120,7 @@ class Outbox:
         header = self.build_header("update", t, twin.get_round(), mass)
         degree = 0 if attendance.is_alone else header.degree
         header = replace(header, reply_to=attendance.current_cloud_reply, degree=degree)
-        for receiver in receivers:
+        for receiver in twin.peers.offer(receivers, header, payload):
             if relayed:
                 twin.emit(
                     events.UpdatesRelayed(
@@ -142,6 +145,12 @@ class Outbox:
         current.upload_number = self.send(CLOUD, header, payload, patience=wait)
         self.unconfirmed[current.upload_number] = CLOUD
         # Set the deadline now, because the reply may arrive before the receipt.
+        if (
+            settings.cloud
+            and settings.cloud.is_asynchronous
+            and settings.is_last_upload(header.round)
+        ):
+            wait *= settings.rounds  # the reply comes when the slowest twin has finished
         current.cloud_deadline = t + current.head_start + wait
 
     def record_merged(self, updates: Iterable[WeightedUpdate]) -> None:
@@ -165,12 +174,13 @@ class Outbox:
         closes = settings.pace.closing_time(t, all_received=False)
         # Partners that are further back than one round per twin must skip anyway.
         for number in range(max(start, stop - len(settings.everyone)), stop):
-            receivers, _, directed = twin.inbox.find_partners(number)
+            receivers, _, directed = twin.peers.find_partners(number)
             skipped = RoundState(
                 number, len(receivers), directed, closes=closes, cause=Cause.BEHIND
             )
             header = self.build_header("update", t, skipped, 0.0)
             header = replace(header, reply_to=attendance.current_cloud_reply)
             finished = find_peers_past_round(twin.mailbox.waiting, number, t)
-            for receiver in sorted({*receivers} - finished):
+            waiting = tuple(sorted({*receivers} - finished))
+            for receiver in twin.peers.offer(waiting, header, NO_PAYLOAD):
                 self.excuses.add(self.send(receiver, header, NO_PAYLOAD))

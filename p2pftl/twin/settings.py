@@ -22,7 +22,13 @@ from p2pftl.twin.interfaces import (
     RawCodec,
 )
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
-from p2pftl.twin.transport.messages import CLOUD_SUM_KINDS, TREE_SUM_KINDS, MessageConstraints
+from p2pftl.twin.selection import Selection
+from p2pftl.twin.transport.messages import (
+    CHOICE,
+    CLOUD_SUM_KINDS,
+    TREE_SUM_KINDS,
+    MessageConstraints,
+)
 
 PANEL_SIZE = 16  # twins behind the test curves of a larger federation
 
@@ -35,11 +41,13 @@ class CloudSettings:
         every: rounds between two uploads of a twin
         wait: how long a twin waits for the cloud's reply, in virtual seconds
         deadline: how long the cloud waits for further uploads after the first, in virtual seconds
+        is_asynchronous: see `Coordinator`
     """
 
     every: int
     wait: float
     deadline: float
+    is_asynchronous: bool = False
 
 
 @dataclass(frozen=True)
@@ -89,6 +97,7 @@ class ProtocolSettings:
         unsampled_sleep: whether twins sleep while `sampling` does not need them; see
             `p2pftl.twin.absence`. A part of each round's sample then replaces the panel.
         has_forged_headers: whether an attack changes the headers of messages
+        observes_models: whether a twin reports its model with its scores; see `ModelObserved`
     """
 
     run: str
@@ -134,6 +143,7 @@ class ProtocolSettings:
     can_stop_early: bool = False
     unsampled_sleep: bool = False
     has_forged_headers: bool = False
+    observes_models: bool = False
 
     @property
     def seals_messages(self) -> bool:
@@ -217,6 +227,10 @@ class ProtocolSettings:
         """Return whether twins send and merge models in `round`."""
         return round < self.rounds - self.fine_tune or self.awaited is not None
 
+    def is_last_upload(self, round: int) -> bool:
+        """Return whether no upload to the cloud follows one in `round`."""
+        return not self.has_exchange(round + self.rounds_per_upload)
+
     def is_closing_round(self, round: int) -> bool:
         """Return whether `round` is the one round in which asynchronous twins wait for each other.
 
@@ -256,7 +270,8 @@ class ProtocolSettings:
                 **dict.fromkeys(cloud_kinds, self.codec),
                 **self.exchange.list_codecs(self.codec),
             }
-        return dict.fromkeys(("update", "upload", "answer"), self.codec)
+        own = {CHOICE: RawCodec()} if isinstance(self.partners, Selection) else {}
+        return {**dict.fromkeys(("update", "upload", "answer"), self.codec), **own}
 
     def message_constraints(self, me: str, layout: ParameterLayout) -> MessageConstraints:
         """Return the constraints that messages received by participant `me` must meet."""

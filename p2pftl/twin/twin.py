@@ -30,6 +30,7 @@ other code changes only through the part's methods:
 
     model       `TwinModel`        the parameters
     work        `LocalWork`        the jobs of training and scoring, and their results
+    peers       `Peers`            whose models the twin takes, and at which weights
     outbox      `Outbox`           headers, message numbers and receipts
     inbox       `Inbox`            received messages, and whom to wait for
     absence     `AbsenceRule`      the twin's role in each round
@@ -52,6 +53,7 @@ from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
 from p2pftl.twin.absence import AbsenceRule, Role, RoundState
 from p2pftl.twin.algorithm_runner import AlgorithmRunner
+from p2pftl.twin.asked_peers import AskedPeers
 from p2pftl.twin.checkpoint import (
     EMPTY_VECTOR,
     ModelDelta,
@@ -66,8 +68,10 @@ from p2pftl.twin.local_work import LocalWork
 from p2pftl.twin.messaging import find_closing_deadline
 from p2pftl.twin.model_merge import take_current_model
 from p2pftl.twin.outbox import NO_PAYLOAD, Outbox
+from p2pftl.twin.peers import Peers
 from p2pftl.twin.privacy_budget import PrivacyBudget
 from p2pftl.twin.security.keys import ParticipantKeys
+from p2pftl.twin.selection import Selection
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader
@@ -84,7 +88,7 @@ class RoundPhase(IntEnum):
         SENDING: waiting for the receipts of the updates to partners, then of the upload to the
             cloud
         WAITING: waiting for the partners' updates and the cloud's reply, until their deadlines
-        MERGING: running an aggregation protocol with its own messages, such as a spanning tree
+        MERGING: running a protocol with its own messages, such as a tree, or scoring peers' models
         RETIRED: finished with all rounds, although the exchange may still reply to peers
     """
 
@@ -106,6 +110,7 @@ class Twin:
         description: fields of the event TwinReady that describe the data and the scanner
         privacy: trains by DP-SGD and counts its steps, None for training without noise
         ledger: records the twin's releases. None creates an in-memory ledger.
+        speed: compute speed relative to a nominal scanner
     """
 
     def __init__(
@@ -122,6 +127,7 @@ class Twin:
         description: Mapping[str, Any] | None = None,
         privacy: PrivacyBudget | None = None,
         ledger: ReleaseLedger | None = None,
+        speed: float = 1.0,
     ) -> None:
         self.name = name
         self.task = task
@@ -144,6 +150,8 @@ class Twin:
         self.absence = AbsenceRule(self)
         self.mailbox = Mailbox(settings.message_constraints(name, task.layout))
         self.endpoint = Endpoint(keys.name, settings, topology)
+        is_selective = isinstance(settings.partners, Selection)
+        self.peers = AskedPeers(self, speed) if is_selective else Peers(self)
         self.inbox = Inbox(self)
         self.outbox = Outbox(self)
         self._build_exchange = exchange
@@ -161,7 +169,8 @@ class Twin:
             return RoundPhase.IDLE
         if not self.current_round.sent:
             return RoundPhase.SENDING if self.outbox.unconfirmed else RoundPhase.TRAINING
-        return RoundPhase.MERGING if self.exchange.is_aggregating else RoundPhase.WAITING
+        is_merging = self.exchange.is_aggregating or self.peers.is_scoring
+        return RoundPhase.MERGING if is_merging else RoundPhase.WAITING
 
     @property
     def has_sent_last_update(self) -> bool:
@@ -257,6 +266,7 @@ class Twin:
         )
         self.absence.start_round(has_update=not work.receive_only)
         self.work.request_training(work)
+        self.peers.start_round(t)
         self.attack_hooks.start_training(self.shared_model.vector)
 
     def _send_round(self, t: float, ended: io.TrainingEnded) -> None:
@@ -275,8 +285,9 @@ class Twin:
             self.absence.take_device_status(
                 t, self.device_link.device_status, self.device_link.withholding_reason
             )
+        self.peers.finish_training(t)
         self.outbox.excuse_skipped_rounds(t)
-        receivers, senders, current.directed = self.inbox.find_partners(current.number)
+        receivers, senders, current.directed = self.peers.find_partners(current.number)
         current.degree = len(receivers)
         current.sent_at = t
         current.closes = settings.pace.closing_time(t, all_received=not (receivers or senders))
@@ -297,7 +308,8 @@ class Twin:
         if receipt.number in self.outbox.excuses:
             self.outbox.excuses.remove(receipt.number)
         elif receiver is None:
-            self.exchange.confirm(receipt)
+            if not self.peers.confirm(t, receipt):
+                self.exchange.confirm(receipt)
         elif not self.retired:
             if receipt.delivered_at is not None:
                 self.get_round().arrival_times[receiver] = receipt.delivered_at
@@ -311,7 +323,7 @@ class Twin:
         """After sending the model, decide which peers to await, and upload to the cloud if due."""
         current = self.get_round()
         cloud = self.settings.cloud
-        receivers, senders, _ = self.inbox.find_partners(current.number)
+        receivers, senders, _ = self.peers.find_partners(current.number)
         if self.absence.shares_through_exchange:
             self.exchange.finish_sharing(receivers)
         self.absence.expect_partners(senders)
@@ -335,7 +347,7 @@ class Twin:
             self.mailbox, received, t, self.inbox.check, self.completed
         )
         self.emit(event)
-        if update is None or self.exchange.receive(t, update):
+        if update is None or self.peers.receive(t, update) or self.exchange.receive(t, update):
             return
         if update.header.is_call:
             if (number := self.absence.follow_call(update)) is not None:
@@ -357,6 +369,7 @@ class Twin:
         phase = self.phase
         if phase is RoundPhase.MERGING and not message_arrived:
             self.exchange.wake(t)
+            self.peers.wake(t)
         passed = math.nextafter(t, -math.inf) if message_arrived else t
         if phase is not RoundPhase.WAITING or not self.inbox.stop_waiting(passed):
             return
@@ -543,6 +556,7 @@ class Twin:
             round_proofs=self.endpoint.proofs.leaders,
             exchange=self.exchange.save_state(),
             attack_hooks=self.attack_hooks.save_state(),
+            peers=self.peers.save_state(is_lasting=False),
         )
 
     def load_checkpoint(self, saved: PeerCheckpoint) -> None:
@@ -559,6 +573,7 @@ class Twin:
         self.outbox.seq = saved.seq
         self.outbox.last_merged = saved.last_merged
         self.exchange.load_state(saved.exchange)
+        self.peers.load_state(saved.peers)
         self.attack_hooks.load_state(saved.attack_hooks)
         self.mailbox.restore_state(saved.mailbox)
         self.endpoint.proofs.leaders = saved.round_proofs
@@ -585,6 +600,7 @@ class Twin:
             private_steps=self.privacy.steps if self.privacy else 0,
             algorithm_state=self.algorithms.state,
             attendance=self.absence.attendance,
+            peers=self.peers.save_state(is_lasting=True),
         )
 
     def _restore_state(
@@ -604,6 +620,7 @@ class Twin:
         self.work.optimizer_state = state.memory
         self.algorithms.state = state.algorithm_state
         self.absence.attendance = state.attendance
+        self.peers.load_state(state.peers)
         self.mailbox.incarnations.update(state.incarnations)
         if self.device_link and state.device_link:
             self.device_link.restore_state(state.device_link)

@@ -23,7 +23,7 @@ from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.robust import CoordinateMedian, NearestNeighbourMixing
 from p2pftl.topology.incidents import Incident, Leave, Outage
-from p2pftl.twin.settings import CloudSettings
+from p2pftl.twin.selection import Selection
 from tests.fault_simulator.scenario import TRAINING_SECONDS, FaultScenario, predict_round_time
 from tests.fault_simulator.secure_sums import BatchSums
 from tests.fault_simulator.violation import InvariantViolation
@@ -81,6 +81,7 @@ def build_counting_run(scenario: FaultScenario) -> Toy:
         toy.settings, rounds=rounds, codec=Dense(), algorithms=(), max_samples=limits
     )
     is_plain = settings.aggregator == WeightedMean() and not settings.exchange
+    is_plain &= not isinstance(settings.partners, Selection)  # it needs the weights
     if is_plain and not settings.secure_aggregation and generator.random() < 0.3:
         rules = [NearestNeighbourMixing(), CoordinateMedian()]
         settings = replace(settings, aggregator=rules[int(generator.integers(len(rules)))])
@@ -122,8 +123,9 @@ def find_late_deadlines(
     first = toy.settings.rounds - checked_rounds
     ends = [done for done in outcome.of(events.RoundDone) if done.round >= first]
     ends += [mean for mean in outcome.of(events.CloudMerged) if mean.t >= ends[0].t]
-    for end in ends:
-        if (end.twin, end.t) not in woken:
+    merged_at = {(one.twin, one.round): one.t for one in outcome.of(events.Merged)}
+    for end in ends:  # a twin that scores its peers' models has stopped waiting before that
+        if (end.twin, merged_at.get((end.twin, end.round), end.t)) not in woken:
             yield f"{end.twin} ends round {end.round} at a deadline"
 
 
@@ -191,7 +193,7 @@ def _raise_deadlines(toy: Toy, seconds: float) -> Toy:
             seconds += cloud.every * TRAINING_SECONDS
         deadline = max(cloud.deadline, seconds)
         wait = max(cloud.wait, 3 * deadline)
-        settings = replace(settings, cloud=CloudSettings(cloud.every, wait, deadline))
+        settings = replace(settings, cloud=replace(cloud, wait=wait, deadline=deadline))
     return replace(toy, settings=settings)
 
 

@@ -16,6 +16,7 @@ from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.policies.aggregators import PushSum, WeightedMean
 from p2pftl.policies.cloud.clustered import ClusteredFL
 from p2pftl.policies.cloud.fedavg import FedAvg
+from p2pftl.policies.cloud.fedbuff import FedBuff
 from p2pftl.policies.codecs import Dense, Half, Int8
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.mixing import Metropolis, Uniform
@@ -26,6 +27,7 @@ from p2pftl.policies.partners import (
     NoPartners,
     RandomNeighbours,
 )
+from p2pftl.policies.selection import ByEvidence, Fastest
 from p2pftl.scenario.sections import StopSection
 from p2pftl.topology import topologies
 from p2pftl.topology.graph import CLOUD, Topology
@@ -44,6 +46,7 @@ from p2pftl.topology.links import Link
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.timeline import check_incidents
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
+from p2pftl.twin.selection import Selection
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 from tests.fault_simulator.secure_sums import BatchSums
 from tests.fault_simulator.task import GoalTask, UnequalTask
@@ -57,6 +60,10 @@ FIRST_SECURE_SEED = 1_000_000
 """From this seed on, every scenario has a secure sum."""
 FIRST_WAITING_SEED = 2_000_000
 """From this seed on, a sum of batches waits for its members, and every fault ends."""
+BUFFER_SEEDS = range(500_000, 600_000)
+"""The seeds with an asynchronous cloud."""
+SELECTION_SEEDS = range(600_000, 700_000)
+"""The seeds whose twins choose their peers by what they know."""
 ONE_WAY_SEEDS = range(700_000, 800_000)
 """The seeds whose graph is static and has one-way edges."""
 CUSTOM_EXCHANGE_SEEDS = range(800_000, 900_000)
@@ -64,7 +71,9 @@ CUSTOM_EXCHANGE_SEEDS = range(800_000, 900_000)
 LOSSY_HYBRID_SEEDS = range(900_000, 1_000_000)
 """The seeds with gossip and a cloud, on links that lose messages for good."""
 FAMILY_SHARES = {
-    0: 0.65,
+    0: 0.56,
+    BUFFER_SEEDS.start: 0.03,
+    SELECTION_SEEDS.start: 0.06,
     ONE_WAY_SEEDS.start: 0.08,
     CUSTOM_EXCHANGE_SEEDS.start: 0.08,
     LOSSY_HYBRID_SEEDS.start: 0.08,
@@ -151,6 +160,8 @@ def draw_scenario(seed: int) -> FaultScenario:
     """Return the scenario of `seed`: always the same."""
     generator = make_generator(seed, "simulation")
     topology = _draw_topology(generator, seed)
+    while seed in SELECTION_SEEDS and topology.directed:
+        topology = _draw_topology(generator, seed)
     while seed >= FIRST_SECURE_SEED and not _fits_secure_sum(topology):
         topology = _draw_topology(generator, seed)
     rounds = int(generator.integers(2, 9))
@@ -183,6 +194,10 @@ def draw_scenario(seed: int) -> FaultScenario:
     unrevivable = _choose_some(generator, toy.names, 0.1) if deaths else ()
     if seed in CUSTOM_EXCHANGE_SEEDS:
         toy = _draw_custom_exchange(generator, toy)
+    elif seed in BUFFER_SEEDS:
+        toy = _draw_buffer(generator, toy)
+    elif seed in SELECTION_SEEDS:
+        toy = _draw_selection(generator, toy)
     elif seed in LOSSY_HYBRID_SEEDS:
         toy = _draw_lossy_hybrid(generator, toy)
     else:
@@ -228,6 +243,42 @@ def _draw_custom_exchange(generator: np.random.Generator, toy: Toy) -> Toy:
         toy.settings, exchange=RelaySum(), aggregator=WeightedMean(), absent_rounds=absent
     )
     return replace(toy, settings=settings)
+
+
+@dataclass(frozen=True)
+class LeastAsked(Selection):
+    """Has a lasting state and a note, asks unreachable neighbours too, and scores their models."""
+
+    uses_patients = True
+
+    def plan(self, view):
+        peer = min(view.neighbours, key=lambda one: view.state.get(one.name, 0))
+        view.state[peer.name] = view.note["asked"] = view.state.get(peer.name, 0) + 1
+        return {peer.name: 0.5}
+
+    def weigh(self, view, weights):
+        return {name: 0.4 if view[name].score() and view[name].note else 0.5 for name in weights}
+
+
+def _draw_selection(generator: np.random.Generator, toy: Toy) -> Toy:
+    settings = replace(
+        toy.settings,
+        aggregator=WeightedMean(),
+        partners=_choose(generator, [Fastest(1), Fastest(2, 0.0), ByEvidence(), LeastAsked()]),
+        pace=Synchronous(float(generator.uniform(0.05, 8))),
+    )
+    return replace(toy, settings=settings)
+
+
+def _draw_buffer(generator: np.random.Generator, toy: Toy) -> Toy:
+    settings = replace(
+        toy.settings,
+        cloud=replace(toy.settings.cloud or CloudSettings(1, 4.0, 2.0), is_asynchronous=True),
+        aggregator=WeightedMean(),
+        partners=NoPartners(),
+        pace=Asynchronous(),
+    )
+    return replace(toy, settings=settings, coordinator=FedBuff(int(generator.integers(1, 4))))
 
 
 def _draw_lossy_hybrid(generator: np.random.Generator, toy: Toy) -> Toy:

@@ -24,11 +24,13 @@ from p2pftl.twin.secure_aggregation.contributor import Contributor
 from p2pftl.twin.transport.mailbox import Mailbox, SeenMessages
 from tests.fault_simulator.__main__ import explain_seed
 from tests.fault_simulator.scenario import (
+    BUFFER_SEEDS,
     CUSTOM_EXCHANGE_SEEDS,
     FIRST_SECURE_SEED,
     FIRST_WAITING_SEED,
     LOSSY_HYBRID_SEEDS,
     ONE_WAY_SEEDS,
+    SELECTION_SEEDS,
     draw_scenario,
 )
 from tests.fault_simulator.simulate import check_seed
@@ -65,8 +67,15 @@ def test_fault_simulation_passes_on_regression_seeds(seed: int) -> None:
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(1000, 1020), ONE_WAY_SEEDS[:4], CUSTOM_EXCHANGE_SEEDS[:4], LOSSY_HYBRID_SEEDS[:4]],
-    ids=["any", "one-way graph", "custom exchange", "lossy hybrid"],
+    [
+        range(1000, 1020),
+        ONE_WAY_SEEDS[:4],
+        CUSTOM_EXCHANGE_SEEDS[:4],
+        LOSSY_HYBRID_SEEDS[:4],
+        SELECTION_SEEDS[:3],
+        BUFFER_SEEDS[:4],
+    ],
+    ids=["any", "one-way graph", "custom exchange", "lossy hybrid", "selection", "buffer"],
 )
 @pytest.mark.slow
 def test_protocol_invariants_hold_in_each_family_under_faults(seeds: range) -> None:

@@ -30,8 +30,6 @@ from p2pftl.hospital.network.status import DeclineNotice, SiteStatus, Swap
 from p2pftl.hospital.pacs.training_data import LabelledSeries
 from p2pftl.hospital.privacy.sealed_cohort import hash_samples
 from p2pftl.learning.networks.model_file import CARD_FORMAT
-from p2pftl.twin.absence import Attendance
-from p2pftl.twin.checkpoint import BestModel, TwinState
 from p2pftl.twin.interfaces import DeviceStatus
 from p2pftl.twin.secure_aggregation.contributor import CONTRIBUTOR_TYPES
 from p2pftl.twin.secure_aggregation.masking import Roster, mask_values
@@ -55,6 +53,7 @@ from tests.support.hospital.table_sites import (
 )
 
 FORMATS = Path(__file__).with_name("formats")
+STATE_TYPES = {"TwinState", "Attendance", "BestModel"}
 
 
 def read_pinned(name: str, present: dict[str, Any]) -> Any:
@@ -148,8 +147,10 @@ def test_protocol_matches_its_version(example: SimpleNamespace, monkeypatch) -> 
     }
     for record in (Consent, Seal, MemberList, SiteStatus, Swap):
         parts[record.__name__] = drop_prose(record.model_json_schema())
-    for kind in (DeviceStatus, TwinState, Attendance, BestModel, *CONTRIBUTOR_TYPES):
+    for kind in (DeviceStatus, *CONTRIBUTOR_TYPES):
         parts[kind.__name__] = [field.name for field in fields(kind)]
     parts["MessageHeader"] = [*WIRE_TYPES]
     present = {name: digest(part) for name, part in parts.items()}
-    assert present == read_pinned(f"protocol-{PROTOCOL_VERSION}", present)
+    pinned = read_pinned(f"protocol-{PROTOCOL_VERSION}", present)
+    # The fields of a saved state belong to its own number, and tests/stored/formats pins them.
+    assert present == {name: pinned[name] for name in pinned.keys() - STATE_TYPES}

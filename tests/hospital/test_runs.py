@@ -37,6 +37,7 @@ MEAN = {"aggregator": "weighted_mean"}  # unless it is stated, only a simulation
 KINDS: dict[str, dict[str, Any]] = {
     "plain": MEAN,
     "median": {"aggregator": {"use": "geometric_median", "attackers": 0}},
+    "fastest": MEAN | {"partners": {"use": "fastest", "k": 2}},
     "cloud": {"method": "fedavg"},
     "secure": {"method": "gossip_exact", "secure_aggregation": {}},
     "secure cloud": {"method": "fedavg", "secure_aggregation": {}},

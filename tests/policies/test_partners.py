@@ -13,6 +13,7 @@ from p2pftl.policies.partners import (
     NoPartners,
     RandomNeighbours,
 )
+from p2pftl.policies.selection import ByEvidence, Fastest
 from p2pftl.twin.interfaces import Partners
 
 calm = settings(deadline=None)
@@ -30,7 +31,8 @@ def others(me: str) -> tuple[str, ...]:
 
 
 def test_all_registered_peer_selection_policies_are_tested() -> None:
-    assert {type(policy) for policy in EVERY} == {
+    selections = {Fastest, ByEvidence}  # in tests/twin/test_selection.py
+    assert {*map(type, EVERY), *selections} == {
         find_policy("partners", name) for name in list_policies("partners")
     }
 

@@ -140,7 +140,7 @@ def test_config_key_is_reported_as_ignored_exactly_if_it_does_not_affect_the_run
         topology=topology,
         rounds=2,
         evaluate={"every": 2},
-        pace="synchronous",
+        pace="asynchronous" if method == "fedbuff" else "synchronous",
         cloud={"hybrid": {"every": 2}, "clustered": {"after": 1}}.get(method),
     )
     (tmp_path / "darken.py").write_text(

@@ -44,6 +44,7 @@ from p2pftl.topology.incidents import Crash, Join, Leave, Outage, Partition, Slo
 from p2pftl.topology.links import Link
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.topologies import Ring
+from p2pftl.twin.asynchronous_cloud import AsynchronousCloud
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.cloud_interfaces import Coordinator
 from p2pftl.twin.exchange_policy import ExchangePolicy
@@ -328,7 +329,8 @@ class Toy:
         if name == CLOUD:
             task = self.task(self.settings.everyone[0], self.settings.seed, self.rate)
             keys = self.keys.get_keys(CLOUD)
-            build = SecureCloud if self.settings.secure_aggregation else Cloud
+            build = AsynchronousCloud if self.coordinator.is_asynchronous else Cloud
+            build = SecureCloud if self.settings.secure_aggregation else build
             return build(
                 self.coordinator,
                 self.settings,
@@ -357,6 +359,7 @@ class Toy:
             exchange=self.build_exchange,
             device_link=device_link,
             description=about,
+            speed=self.get_speed(name),
         )
 
     def simulate(self, name: str) -> SimulatedParticipant:

@@ -46,7 +46,8 @@ OTHERS = sorted(list_policies("cloud").keys() - {ROBUST})
 THEIRS = [
     kind()
     for kind in (find_policy("cloud", name) for name in OTHERS)
-    if kind not in map(type, OURS)
+    # An asynchronous one adds up changes: tests/policies/cloud/test_fedbuff.py
+    if kind not in map(type, OURS) and not kind.is_asynchronous
 ]
 every = pytest.mark.parametrize("policy", [*OURS, *THEIRS], ids=repr)
 calm = settings(deadline=None, max_examples=15)

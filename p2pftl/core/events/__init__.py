@@ -31,6 +31,7 @@ from p2pftl.core.events.exchange import TotalsChecked as TotalsChecked
 from p2pftl.core.events.exchange import UpdateRefused as UpdateRefused
 from p2pftl.core.events.exchange import UpdatesRelayed as UpdatesRelayed
 from p2pftl.core.events.learning import MergeRejected as MergeRejected
+from p2pftl.core.events.learning import ModelObserved as ModelObserved
 from p2pftl.core.events.learning import PredictionsRecorded as PredictionsRecorded
 from p2pftl.core.events.learning import PrivacySpent as PrivacySpent
 from p2pftl.core.events.learning import RoleChanged as RoleChanged
@@ -70,6 +71,10 @@ _DIGEST_FIELDS = {
     kind: sorted(item.name for item in fields(kind) if item.metadata.get("digest", True))
     for kind in EVENT_TYPES.values()
 }
+_SPARSE_FIELDS = {  # left out while they are false, which is their default
+    kind: [item.name for item in fields(kind) if item.metadata.get("sparse")]
+    for kind in EVENT_TYPES.values()
+}
 
 
 def pack_event(event: Event) -> bytes:
@@ -99,8 +104,14 @@ def serialize_for_run_hash(event: Event, packed: bytes) -> bytes:
 
 
 def _pack_fields(event: Event, names: Sequence[str], constants: Mapping[str, object]) -> bytes:
-    values = {**constants, **vars(event)}
-    content = _sort_keys({name: values[name] for name in (*constants, *names)})
+    values = vars(event)
+    content = {
+        name: one if type(one := values[name]) in _SCALARS else _sort_keys(one) for name in names
+    }
+    for name in _SPARSE_FIELDS[type(event)]:
+        if not content[name]:
+            del content[name]
+    content = _sort_keys({**constants, **content}) if constants else content
     packed: bytes = msgpack.packb([type(event).__name__, content], use_bin_type=True)
     return packed
 

@@ -15,6 +15,7 @@ class MessageSent(Event):
         bytes: size with header, counted once at the sender even if the message is lost
         arrives: virtual time of arrival; None if the message is lost
         lost: why it is lost, or ""
+        is_choice: whether it only tells a neighbour whether its model is wanted
     """
 
     to: str
@@ -23,6 +24,7 @@ class MessageSent(Event):
     arrives: float | None
     lost: str = ""
     copies: int = 1
+    is_choice: bool = field(default=False, metadata={"sparse": True})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,12 +34,14 @@ class MessageReceived(Event):
     Attributes:
         round: round of the sender
         staleness: its age on arrival, virtual seconds
+        is_choice: see `MessageSent`
     """
 
     sender: str
     round: int
     bytes: int
     staleness: float
+    is_choice: bool = field(default=False, metadata={"sparse": True})
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -58,6 +58,7 @@ class CloudInfo(TypedDict):
     wait: float
     sampled: NotRequired[int]  # number of twins in each mean, if the server samples them
     others_sleep: NotRequired[bool]  # whether the other twins get no model until they need one
+    buffer: NotRequired[int]  # uploads for one aggregation, if the server is asynchronous
 
 
 class IncidentInfo(TypedDict):

@@ -169,6 +169,18 @@ class PredictionsRecorded(Event):
     logits: bytes = b""
 
 
+@dataclass(frozen=True, kw_only=True)
+class ModelObserved(Event):
+    """A twin's parameters after a round, for `evaluate.measure`. No log or sink gets this event.
+
+    Attributes:
+        values: the whole vector, as float32
+    """
+
+    round: int
+    values: bytes
+
+
 def fits_prediction_limit(predictions: Mapping[str, bytes], twins: int) -> bool:
     """Return whether predictions of this size from all twins fit in MAX_PREDICTION_BYTES."""
     return twins * sum(map(len, predictions.values())) <= MAX_PREDICTION_BYTES

@@ -22,6 +22,7 @@ from p2pftl.reporting.results import event_log
 from p2pftl.reporting.results.evaluation.headline import Headline, read_headline_score
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.formatting import format_count
+from p2pftl.reporting.results.measurements import Measured
 from p2pftl.reporting.results.summary import SUMMARY_FILE, read_metrics, read_summary
 from p2pftl.reporting.results.table import Table
 
@@ -99,7 +100,12 @@ class Run:
 
         `split` is train (the loss, and the numbers that `train` returns), validation or test. With
         many sites, it is panel_test for scores on the panel of sites that draws the curves.
+
+        `evaluate.measure` adds the splits models (the consensus distance), average_test,
+        "test at SITE", and merge, whose `metric` is a sender and whose `value` is its weight.
         """
+        measured = Measured.from_summary(self.summary)
+        last_round = self.summary["stopped_after"] or self.summary["rounds"]
         rows = []
         for _, event in event_log.read_events(self.path / event_log.EVENTS_FILE):
             if isinstance(event, events.TrainingFinished):
@@ -113,6 +119,12 @@ class Run:
                     for metric, value in event.metrics.items()
                     if isinstance(value, int | float)
                 ]
+            elif isinstance(event, events.Merged) and "peers" in measured.wanted:
+                rows += [
+                    (event.round + 1, event.t, event.twin, "merge", sender, weight)
+                    for sender, weight in event.weights.items()
+                ]
+        rows += measured.list_rows(last_round, self.summary["virtual_seconds"])
         columns = ["round", "virtual_time", "twin", "split", "metric", "value"]
         return make_table(rows, columns)
 

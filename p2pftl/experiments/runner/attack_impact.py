@@ -57,7 +57,8 @@ class AttackImpactCheck:
                     self._attack_rounds.add((event.twin, event.round))
                     self._begun.add(index)
         elif isinstance(event, events.MessageReceived) and event.sender in self._attackers:
-            self._received_rounds[event.twin, event.sender] = event.round
+            if not event.is_choice:
+                self._received_rounds[event.twin, event.sender] = event.round
         elif isinstance(event, events.UpdateRefused):
             self._filtered[event.twin] += 1
         elif isinstance(event, events.Merged) and event.twin not in self._attackers:

@@ -66,6 +66,8 @@ class ExchangeCheck:
         self._unawaited: defaultdict[str, Counter[str]] = defaultdict(Counter)
 
     def __call__(self, event: Event) -> None:
+        if isinstance(event, MessageSent | MessageReceived) and event.is_choice:
+            return
         if isinstance(event, MessageReceived):
             self._accepted[event.twin] += 1
             self._refused_since[event.twin] = 0

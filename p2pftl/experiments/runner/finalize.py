@@ -3,7 +3,7 @@
 import logging
 import shlex
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,7 @@ from p2pftl.core.findings import Finding, Level, format_findings, read_findings,
 from p2pftl.core.utils.log_file import collect_versions
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import track_activity
+from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.experiments.runner.model_card import complete_cards
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PUBLIC_MODEL_FILE
 from p2pftl.experiments.runner.run_pass import ExecutionOutcome
@@ -93,11 +94,13 @@ def finish_run(
     no_transfer: ExecutionOutcome | None = None,
     report: bool = True,
     results_first: bool = False,
+    shown: Sequence[Finding] = (),
 ) -> RunOutcome:
     """Write summary and report, and return how the run ended.
 
     Args:
         results_first: print the scores before the report is drawn, instead of returning them
+        shown: the findings that were printed before the first round
 
     Raises:
         Exception: the error that stopped the run, after the partial results have been printed
@@ -109,7 +112,7 @@ def finish_run(
         if outcome.ran_to_end:
             findings = read_findings(document["findings"])
             complete_cards(folder / MODELS_FOLDER, outcome.summary.last_state, findings)
-        lines = [line_prefix + line for line in _format_results(folder, document, outcome)]
+        lines = [line_prefix + line for line in _format_results(folder, document, outcome, shown)]
         if report and results_first:
             notices.info("\n".join(lines))
             lines = []
@@ -152,6 +155,8 @@ def write_summary(
         versions=collect_versions(),
         local_baseline=local_baseline.summary if local_baseline else None,
     )
+    if outcome.measurements:
+        document["measurements"] = outcome.measurements
     if outcome.answers:
         state = outcome.summary.last_state
         passes = {
@@ -208,7 +213,7 @@ def _format_result_lines(document: dict[str, Any], state: RunState) -> Iterator[
 
 
 def _format_results(
-    folder: Path, document: dict[str, Any], outcome: ExecutionOutcome
+    folder: Path, document: dict[str, Any], outcome: ExecutionOutcome, shown: Sequence[Finding]
 ) -> Iterator[str]:
     """Yield the lines that say what a run has found."""
     # Test scores, and gains over the baselines.
@@ -218,7 +223,10 @@ def _format_results(
         yield from describe_site_scores(document)
     if outcome.status != "done":
         yield f"status {outcome.status}"
-    yield from format_findings(read_findings(document["findings"]), "in the report")
+    findings = read_findings(document["findings"])
+    yield from format_findings([one for one in findings if one not in shown], "in the report")
+    if grave := {one.code: None for one in findings if one in shown and one.is_grave}:
+        yield f"see also {join_names(grave)} above"
     yield from describe_peer_weights(document, outcome.summary.last_state.facts.split_unit)
     if pooling := document.get("evaluation", {}).get("pooling"):
         yield f"pooling: each {document['evaluation']['unit']} is scored by {pooling}"
@@ -231,7 +239,7 @@ def _format_results(
     if "secure_aggregation" in document:
         yield f"secure aggregation: {outcome.summary.last_state.secure_sums.describe()}"
     if (records := outcome.summary.last_state.records).last:
-        yield f"gossip: {records.describe()}"
+        yield f"statistics: {records.describe()}"
     elif gaps := outcome.summary.last_state.influence.describe_gaps():
         yield f"spread: {gaps}"
     if "public_model" in document:

@@ -51,6 +51,7 @@ from p2pftl.twin.secure_aggregation.tree import TreeSum
 from p2pftl.twin.security.keys import KeyRing
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox
+from p2pftl.twin.transport.messages import CHOICE
 from p2pftl.twin.transport.wire_format import Message
 from p2pftl.twin.twin import Twin
 
@@ -494,6 +495,7 @@ class Host:
         sent = events.MessageSent(
             t=header.sent_at, twin=self.name, to=header.receiver, round=header.round,
             bytes=size, arrives=arrives, lost="receiver down" if arrives is None else "",
+            is_choice=header.kind == CHOICE,
         )  # fmt: skip
         step.events.append(sent)
         step.sent.append(message)

@@ -43,7 +43,9 @@ class StatusAccumulator:
                 self._test_images = event.test
             case events.MessageSent():
                 fields["bytes_sent"] += event.bytes
-            case events.MessageReceived() if event.round > self._last_heard.get(event.sender, -1):
+            case events.MessageReceived(is_choice=False) if event.round > self._last_heard.get(
+                event.sender, -1
+            ):
                 self._last_heard[event.sender] = event.round
                 self._heard[event.sender] += 1
             case events.MessageRefused():

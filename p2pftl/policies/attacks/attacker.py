@@ -171,7 +171,7 @@ class Attacker(AttackHooks):
         if not any(attack.rushes for attack in self._list_active_attacks()):
             return False
         number = self.twin.get_round().number
-        _, senders, _ = self.twin.inbox.find_partners(number)
+        _, senders, _ = self.twin.peers.find_partners(number)
         received = {u.header.sender for u in self.twin.mailbox.waiting if u.header.round >= number}
         return bool(set(senders) - self.attackers - received)
 

@@ -260,6 +260,9 @@ def _describe_exchange(state: RunState) -> str:
 
 
 def _describe_cloud(state: RunState, cloud: CloudInfo) -> str:
+    if "buffer" in cloud:
+        uploads = format_count(cloud["buffer"], "upload")
+        return f"an asynchronous cloud ({cloud['use']}) that updates its model after {uploads}."
     every = cloud.get("every") or 1
     period = f"{every} rounds" if every > 1 else "round"
     twins = f"a sample of {cloud['sampled']}" if "sampled" in cloud else "all"
@@ -355,5 +358,7 @@ _EXCHANGE_PHRASES = {
 _PARTNER_PHRASES = {
     "all": "all neighbours",
     "random": "neighbours chosen at random in each round",
+    "fastest": "the neighbours with the lowest latency",
+    "evidence": "the neighbours whose models do well on their own images",
     "none": "nobody",
 }

@@ -3,7 +3,7 @@
 The *sources* of a model are the twins whose training has reached it, directly or through others:
 
 - Training adds the twin itself, and the sources of the models that it distils from.
-- A message carries the sources that its sender had when sending.
+- A message carries the sources that its sender had when it offered the model.
 - A merge unites the sources of all models with a positive weight. The twin's own model has none if
   a server's reply, a tree's mean or Krum's choice replaces it.
 - A head from class statistics has exactly the twins whose records it uses.
@@ -86,6 +86,7 @@ class InfluenceTracker:
         self._means: dict[tuple[int, int], int] = {}
         self._trained = 0
         self._has_senders = False
+        self._has_choices = False
         self.gone: set[str] = set()
         is_observed = facts.live is None and self._exchange in (None, "tree")
         self.is_exact = is_observed or self._exchange == "records"
@@ -241,9 +242,12 @@ class InfluenceTracker:
         if self._exchange == "records" or self._facts.live is not None:  # records outlast links
             return
         self._separation.add_message(event)
-        if event.arrives is None or self._exchange or not self.is_exact:
+        self._has_choices |= event.is_choice
+        if event.arrives is None or event.is_choice or self._exchange or not self.is_exact:
             return
-        sources = self._models[event.twin].get_sources()
+        # A neighbour may ask for a model long after its round.
+        is_kept = self._has_choices and event.to != CLOUD
+        sources = self._models[event.twin].get_sources(event.round + 0.5 if is_kept else math.inf)
         if event.twin == CLOUD:
             sources = self._replies.get(event.to, 0)
         self._unmerged[event.twin, event.to].append(_Message(event.round, event.arrives, sources))
@@ -265,6 +269,8 @@ class InfluenceTracker:
         groups = event.groups if len(event.groups) > 1 else [tuple(self._facts.twins)]
         for group in groups:
             if merged := [uploads[name] for name in group if name in uploads]:
+                if self._facts.has_asynchronous_cloud:  # it keeps its model, and adds to it
+                    merged.append(self._replies.get(group[0], 0))
                 self._replies |= dict.fromkeys(group, unite(merged))
         self._separation.add_merge(event.t, CLOUD, self._sets.pack(*used))
 
@@ -342,7 +348,7 @@ def _find_period(facts: PlanInfo) -> int:
         facts.policies.get("partners") in ("all", "none")
         and facts.policies.get("exchange") in (None, "tree")
         and facts.topology.get("static", True)
-        and not (cloud and "sampled" in cloud)
+        and not (cloud and cloud.keys() & {"sampled", "buffer"})
     )
     if not is_regular:
         return 0

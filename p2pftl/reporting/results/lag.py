@@ -153,6 +153,9 @@ class LagTracker:
         return bool({twin, CLOUD} & hit or (neighbours and neighbours <= hit))
 
     def _count_cloud_models(self, merge: events.CloudMerged) -> None:
+        if self._facts.has_asynchronous_cloud:  # it adds a mean of single rounds to its model
+            self._offered.update({name: self._offered[name] + 1 for name in self._facts.twins})
+            return
         groups = merge.groups if len(merge.groups) > 1 else [[*self._facts.twins]]
         for group in groups:
             if senders := sorted({*group} & {*merge.twins}):
@@ -195,5 +198,6 @@ class LagTracker:
 
     def _find_lagging(self, rounds: Mapping[str, float]) -> set[str]:
         # A twin that goes on from a faster twin's model can hold more rounds than the run has.
-        most = min(self._rounds, max(rounds.values(), default=0.0))
+        most = max(rounds.values(), default=0.0)
+        most = most if self._facts.has_asynchronous_cloud else min(self._rounds, most)
         return {twin for twin, own in rounds.items() if most - own >= MIN_LAG}

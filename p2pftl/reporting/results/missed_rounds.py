@@ -1,7 +1,8 @@
 """Count the rounds that each twin missed, by cause.
 
 A twin *misses* a round if it skips the round, if a partner or the server merges without its model,
-or if it gets no reply from the server. A twin that the server did not sample misses nothing.
+or if it gets no reply from the server. A twin that the server did not sample misses nothing. Nor
+does one that goes on with its neighbours while the server is down.
 
 Each miss has the level of the finding that reports it:
 
@@ -53,7 +54,7 @@ class MissedRounds:
         """Update the record of missed training rounds with one event from the run's log."""
         self._now = event.t
         match event:
-            case events.MessageSent() if self._is_awaited(event):
+            case events.MessageSent(is_choice=False) if self._is_awaited(event):
                 self._add_message(event)
             case events.TrainingStarted():
                 self._training[event.twin] = event.round
@@ -111,8 +112,12 @@ class MissedRounds:
         }
 
     def _add(self, twin: str, round: int, cause: str) -> None:
-        if round not in self._causes[twin]:
+        if round not in self._causes[twin] and not (cause == "server down" and self._has_gossip):
             self._set_cause(twin, round, cause)
+
+    @property
+    def _has_gossip(self) -> bool:
+        return self._facts.policies.get("partners") != "none"
 
     def _set_cause(self, twin: str, round: int, cause: str) -> None:
         self._causes[twin][round] = cause
@@ -147,6 +152,8 @@ class MissedRounds:
         policies = self._facts.policies
         if self._facts.live is not None or message.twin == CLOUD or "exchange" in policies:
             return False
+        if self._facts.has_asynchronous_cloud:  # no upload is late, but one can be lost
+            return message.arrives is None
         return message.to == CLOUD or policies.get("pace") == "synchronous"
 
     def _add_message(self, message: events.MessageSent) -> None:
@@ -157,7 +164,10 @@ class MissedRounds:
                 self._add_late_message(message)
             else:
                 self._unmerged[message.to].append(message)
-        elif message.lost in ("loss", "cut", "partition", "sender down"):
+        elif message.lost == "sender down":
+            absence = self._find_absence(message.twin, message.t, math.inf)
+            self._add(message.twin, message.round, absence or "lost message")
+        elif message.lost in ("loss", "cut", "partition"):
             self._add(message.twin, message.round, "lost message")
         elif message.to == CLOUD:  # the absence of a twin counts only for that twin
             self._add(message.twin, message.round, "server down")
@@ -201,8 +211,7 @@ class MissedRounds:
         skipped = range(self._closed_round.get(twin, first - 1) + 1, next_round)
         if not skipped or self._facts.has_sleepers:
             return
-        has_gossip = self._facts.policies.get("partners") != "none"
-        deadline = "pace.deadline" if has_gossip else "cloud.deadline"
+        deadline = "pace.deadline" if self._has_gossip else "cloud.deadline"
         latest_cause = self._causes[twin].get(skipped.start - 1, deadline)
         # After an absence, a twin may first finish the round that was interrupted.
         absence = self._find_absence(twin, self._previously_closed_at.get(twin, 0.0), t)

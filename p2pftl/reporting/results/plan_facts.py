@@ -122,6 +122,11 @@ class PlanInfo:
         """Whether twins sleep while they are not sampled, so that each round scores others."""
         return bool(self.cloud and self.cloud.get("others_sleep"))
 
+    @property
+    def has_asynchronous_cloud(self) -> bool:
+        """Whether the server adds each twin's change to its model, without common rounds."""
+        return bool(self.cloud and "buffer" in self.cloud)
+
     def draws_test_curves(self, twin: str, split: str) -> bool:
         """Return whether a twin's scores on `split` are part of the test curves."""
         is_in_panel = not self.panel or twin in self.panel

@@ -61,6 +61,7 @@ class RunSummary:
           local_baseline are then those of the other twins
         - local_baseline: the `mean` of the local-only baseline, only if it was run
         - learnt_from: see `InfluenceTracker`, only if twins exchange anything
+        - measurements: see `Measured`, only with `evaluate.measure`; the runner adds it
         - privacy: see `summarize_privacy`, only with differential privacy
         - records: see `RecordTracker`, only with `exchange: records`
         - secure_aggregation: see `SecureSumCounts`, only if it is on

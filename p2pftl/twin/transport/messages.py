@@ -19,6 +19,8 @@ from p2pftl.twin.transport.round_proofs import RoundProof
 
 ROUND_KINDS = ("update", "upload", "answer")
 """Kinds of message that are sent once in a round; an exchange may add kinds of its own."""
+CHOICE = "choice"
+"""The kind of message that tells a neighbour whether its model is wanted; see `asked_peers`."""
 TREE_SUM_KINDS = ("status", "subtotal", "total")
 CLOUD_SUM_KINDS = ("roster", "aborted", "masked")
 FROM_CLOUD = ("answer", "roster", "aborted")

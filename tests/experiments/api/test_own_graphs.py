@@ -12,10 +12,19 @@ from torch import nn
 import p2pftl
 from p2pftl.core import codes
 from p2pftl.errors import P2pftlError
-from p2pftl.policies import Topology, TopologyPolicy, build_static_topology
+from p2pftl.policies import (
+    ExchangeCost,
+    ExchangePolicy,
+    PlainExchange,
+    Selection,
+    Topology,
+    TopologyPolicy,
+    build_static_topology,
+)
 from p2pftl.topology.edge_list import EdgeList
 from p2pftl.topology.topologies import Exponential
-from tests.support.cases import keep_fast
+from tests.support.cases import keep_fast, slow
+from tests.support.runs import ROOT
 
 NAMES = ("a", "b", "c", "d")
 UNEVEN = np.array([[0.6, 0.4, 0, 0], [0.1, 0.7, 0.2, 0], [0, 0.3, 0.3, 0.4], [0, 0, 1.0, 0]])
@@ -125,6 +134,79 @@ def test_own_topology_in_a_file_needs_no_names_either(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     _, shares = simulate(tmp_path, 1, topology="chain.py:Chain")
     np.testing.assert_allclose(shares[0], [2 / 3, 1 / 3, 0, 0], atol=1e-6)
+
+
+@pytest.mark.slow
+def test_base_2_graph_of_the_guide_reaches_consensus_after_one_period(tmp_path):
+    guide = (ROOT / "docs/how-to/networks.md").read_text()
+    snippet = guide[guide.index("def average_pairs") : guide.index("print(np.linalg.multi_dot")]
+    exec(snippet, names := {"np": np})
+
+    def move_once(network, loader, round):
+        if round.number == 1:
+            network.weight.data += int(round.twin) / 10
+
+    run = p2pftl.run(
+        model=nn.Linear(4, 1, bias=False),
+        data={str(site): (torch.randn(10, 4), torch.zeros(10)) for site in range(1, 7)},
+        train=move_once,
+        evaluate=measure_norm,
+        monitor={"norm": "min"},
+        topology=names["base_2"],
+        **{"evaluate.measure": ["consensus"]},
+        rounds=4,
+        update_filter=False,
+        report=False,
+        quiet=True,
+        out=tmp_path,
+    )
+    *before, last = run.curves.query("metric == 'consensus_distance'").value
+    assert len(before) == 3
+    assert min(before) > 0.01
+    assert last < 1e-12
+
+
+@dataclass(frozen=True)
+class Nearest(Selection):
+    def plan(self, view):
+        return {min(view.neighbours, key=lambda peer: peer.edge["km"]).name: 0.25}
+
+
+@pytest.mark.parametrize("is_file", [False, slow(True)])
+def test_selection_reads_the_attributes_of_a_graph_or_its_file(tmp_path, is_file):
+    graph = nx.complete_graph(NAMES)
+    nx.set_edge_attributes(graph, 50, "km")
+    graph.edges["a", "c"]["km"] = graph.edges["b", "d"]["km"] = np.int64(3)
+    nx.write_graphml(graph, tmp_path / "sites.graphml")
+    topology = {"use": "file", "path": str(tmp_path / "sites.graphml")} if is_file else graph
+    run, shares = simulate(tmp_path, 1, topology=topology, partners=Nearest())
+    np.testing.assert_allclose(shares, 0.75 * np.eye(4) + 0.25 * np.eye(4)[[2, 3, 0, 1]])
+    assert not [one for one in run.findings if one.code == codes.INVALID_GRAPH_ATTRIBUTE]
+
+
+class FirstOnly(PlainExchange):
+    def share(self, now, receivers, vector):
+        super().share(now, receivers[:1], vector)
+
+
+@dataclass(frozen=True)
+class Choosy(ExchangePolicy):
+    def list_codecs(self, codec):
+        return {"update": codec}
+
+    def build(self, twin, round_trip):
+        return FirstOnly(twin)
+
+    def predict_cost(self, graph, rounds, payload_bytes):
+        return ExchangeCost(len(graph) * rounds, 0, hops=rounds, description="one receiver")
+
+
+@pytest.mark.slow
+def test_own_exchange_that_isolates_twins_is_reported(tmp_path):
+    run, shares = simulate(tmp_path, 4, exchange=Choosy())
+    assert not shares[:2, 2:].any()
+    [finding] = [one for one in run.findings if one.code == codes.SEPARATE_TWINS]
+    assert finding.text.endswith("(a, b), (c), (d)")
 
 
 @pytest.mark.parametrize(

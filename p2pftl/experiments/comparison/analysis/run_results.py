@@ -38,6 +38,7 @@ from p2pftl.reporting.results.evaluation.predictions import (
 )
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.history import CurvePoint, Curves, RunHistory
+from p2pftl.reporting.results.measurements import Measured
 from p2pftl.reporting.results.plan_facts import PlanInfo
 from p2pftl.reporting.results.summary import average_metrics
 from p2pftl.scenario.federation import POOLED_TWIN
@@ -130,6 +131,7 @@ class RunResult:
         benefit: each site's scores with and without the others, as in summary.json
         labelled_patients: number of each twin's training and validation patients
         panel_metrics: the metrics whose `evaluations` are measured on a panel of sites or twins
+        merge_weights: the summed weights by receiver and sender, if `measured` wants the peers
     """
 
     variant: str
@@ -160,6 +162,8 @@ class RunResult:
     headline: Metric | None = None
     benefit: Mapping[str, Any] = field(default_factory=dict)
     labelled_patients: Mapping[str, int] = field(default_factory=dict)
+    measured: Measured = field(default_factory=Measured)
+    merge_weights: Mapping[tuple[str, str], float] = field(default_factory=dict)
     _known: dict[object, Estimate | None] = field(default_factory=dict, init=False, compare=False)
 
     @property
@@ -267,6 +271,7 @@ def collect_run_result(
         curves = history.test_scores.get(key, {}) | history.attacker_scores.get(key, {})
         selected = {twin: points for twin, points in curves.items() if twin in selected_twins}
         evaluations[key] = _average_evaluations(selected, history)
+    measured = Measured.from_summary(summary)
     result = RunResult(
         variant=variant,
         seed=seed,
@@ -294,6 +299,8 @@ def collect_run_result(
         site_score_sums=summary.get("evaluation", {}).get("site_score_sums", {}),
         group=facts.split_unit,
         benefit=record.benefit,
+        measured=measured,
+        merge_weights=dict(history.influence) if "peers" in measured.wanted else {},
         labelled_patients={name: twin.patients or 0 for name, twin in facts.twins.items()},
     )
     if recorded := read_predictions(record, confusions):

@@ -28,6 +28,7 @@ from p2pftl.experiments.comparison.output.charts import (
     VariantCurves,
     VariantMeans,
 )
+from p2pftl.experiments.comparison.output.measured_figures import list_measured_figures
 from p2pftl.experiments.comparison.run_matrix import Variant, list_grid_axes
 from p2pftl.reporting.report.figures.figure import Figure, collect_figures, make_file_name
 from p2pftl.reporting.report.figures.pairs import CONFUSION_LABELS, MatrixChart
@@ -56,6 +57,7 @@ class ComparisonCharts(NamedTuple):
     gains: Figure | None
     curves: dict[str, Figure]
     matrices: dict[str, Figure]
+    measured: dict[str, Figure]
 
 
 def build_charts(results: ComparisonResults, metric: str) -> ComparisonCharts:
@@ -79,6 +81,7 @@ def build_charts(results: ComparisonResults, metric: str) -> ComparisonCharts:
             if chart.curves
         },
         dict(_list_confusion_matrices(results)),
+        dict(list_measured_figures(results)),
     )
 
 
@@ -135,7 +138,12 @@ def format_charts_json(results: ComparisonResults, metric: str) -> str:
             "kind": type(figure.chart).__name__,
             "content": vars(figure.chart),
         }
-        for name, figure in (*first, *charts.curves.items(), *charts.matrices.items())
+        for name, figure in (
+            *first,
+            *charts.curves.items(),
+            *charts.matrices.items(),
+            *charts.measured.items(),
+        )
         if figure
     ]
     return json.dumps(CHARTS.stamp({"charts": entries}), ensure_ascii=False) + "\n"

@@ -68,5 +68,6 @@ def render_comparison_page(results: ComparisonResults, info: ComparisonInfo) -> 
         charts=charts,
         curves=curves[:MAX_CURVE_CHARTS],
         matrices=list(charts.matrices.values())[:MAX_MATRICES],
+        measured=list(charts.measured.values())[: MAX_CURVE_CHARTS + MAX_MATRICES],
         test_sets=[metric.key for metric in results.runs[0].metrics.leading_on_all_tests],
     )

@@ -14,6 +14,7 @@ from p2pftl.reporting.report.figures.evaluation import list_classifier_charts, l
 from p2pftl.reporting.report.figures.exchange import list_exchange_charts, list_timeline
 from p2pftl.reporting.report.figures.figure import Charts, Figure, collect_figures
 from p2pftl.reporting.report.figures.intensities import list_intensity_charts
+from p2pftl.reporting.report.figures.measurements import list_measured_charts
 from p2pftl.reporting.report.figures.pairs import CONFUSION_LABELS, MatrixChart
 from p2pftl.reporting.report.figures.rows import MAX_ROWS, BarChart, ScoreChart
 from p2pftl.reporting.results.finished_run import RunRecord, load_run
@@ -53,6 +54,7 @@ def list_run_figures(run: RunRecord) -> dict[str, Figure]:
         _list_curves,
         _list_final_results,
         _list_labels,
+        list_measured_charts,
         list_exchange_charts,
         list_timeline,
     ]

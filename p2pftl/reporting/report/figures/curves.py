@@ -40,6 +40,7 @@ class CurveChart:
     baseline_bands: Sequence[CurveBand] = ()
     incident_marks: Sequence[tuple[float, int]] = ()
     no_transfer_bands: Sequence[CurveBand] = ()
+    mean_label: str = "mean of the twins"
     size = (COLUMN_WIDTH, 54.0)
 
     def list_rows(self) -> Iterator[Sequence[object]]:
@@ -64,7 +65,7 @@ class CurveChart:
         lows = [band.low for band in self.bands]
         highs = [band.high for band in self.bands]
         means = (
-            (self.bands, "mean of the twins", BLUE, "-", "o"),
+            (self.bands, self.mean_label, BLUE, "-", "o"),
             (self.baseline_bands, "local-only baseline", VERMILION, "--", "s"),
             (self.no_transfer_bands, "without transfer", GREEN, "-.", "^"),
         )

@@ -41,14 +41,15 @@ class MatrixChart:
     Attributes:
         cells: values [row, column], with None for a missing value
         kind: "counts" prints the raw values, and "weights" prints fractions of the row total. Both
-            are coloured by that fraction. "fractions" prints and colours raw values from 0 to 1.
+            are coloured by that fraction. "fractions" prints and colours raw values from 0 to 1,
+            and "values" from 0 to the largest.
     """
 
     cells: Sequence[Sequence[float | None]]
     row_names: Sequence[str]
     column_names: Sequence[str]
     labels: tuple[str, str, str]
-    kind: Literal["counts", "weights", "fractions"]
+    kind: Literal["counts", "weights", "fractions", "values"]
 
     @property
     def size(self) -> tuple[float, float]:
@@ -73,7 +74,8 @@ class MatrixChart:
         from matplotlib.colors import LinearSegmentedColormap, to_rgba_array
 
         tints = self._compute_tints()
-        top = 1.0 if self.kind != "weights" else float(np.abs(np.nan_to_num(tints)).max()) or 1.0
+        largest = float(np.abs(np.nan_to_num(tints)).max()) or 1.0
+        top = largest if self.kind in ("weights", "values") else 1.0
         # Fade to transparent instead of white, so that the chart also suits a dark page.
         colours = [(BLUE, 0.06), (BLUE, 1.0)]
         levels = LinearSegmentedColormap.from_list("", to_rgba_array(colours), COLOUR_LEVELS)
@@ -112,7 +114,7 @@ class MatrixChart:
 
     def _compute_tints(self) -> npt.NDArray[np.float64]:
         values = np.array(self.cells, dtype=float)
-        if self.kind == "fractions":
+        if self.kind in ("fractions", "values"):
             return values
         totals = values.sum(1, keepdims=True)
         return np.asarray(values / np.where(totals, totals, 1.0))
