@@ -21,7 +21,6 @@ from p2pftl.experiments.comparison.analysis.statistics import (
     decide_verdict,
 )
 from p2pftl.experiments.comparison.compare import (
-    COMPARISON_FILE,
     TUNING_CSV,
     ComparisonOptions,
     run_comparison,
@@ -30,7 +29,7 @@ from p2pftl.experiments.comparison.output.figures import combine_curves
 from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 from p2pftl.experiments.comparison.output.result_files import SUMMARY_CSV
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
-from p2pftl.reporting.results.finished_run import load_run
+from p2pftl.reporting.results.finished_run import COMPARISON_FILE, load_run
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import Scenario
@@ -119,7 +118,10 @@ def tune_variant(
         for seed in seeds:
             folder = out / str(value) / f"seed-{seed}"
             run_variant(scenario, variant, seed, folder, **keys, **{grid.key: value})
-            scores.append(p2pftl.open(folder).summary["mean"][metric])
+            run = p2pftl.open(folder)
+            scores.append(
+                ({run.headline.metric.key: run.headline.value} | run.summary["mean"])[metric]
+            )
         return fmean(scores)
 
     return summarize_search(grid.search(score))

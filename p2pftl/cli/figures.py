@@ -87,8 +87,8 @@ def _list_figures(folder: Path) -> dict[str, Figure]:
         planned = run if (run / EVENTS_FILE).exists() else None
         records = load_scanner_records(folder, names, planned, time.time(), CHART_DAYS)
         return list_monitoring_figures(records)
-    from p2pftl.experiments.comparison.compare import COMPARISON_FILE
     from p2pftl.experiments.comparison.output.figures import list_comparison_figures
+    from p2pftl.reporting.results.finished_run import COMPARISON_FILE
 
     is_comparison = (folder / COMPARISON_FILE).exists()
     return list_comparison_figures(folder) if is_comparison else list_figures(folder)

@@ -135,9 +135,9 @@ class Comparison:
     @property
     def report(self) -> Path:
         """The path of the HTML report."""
-        from p2pftl.experiments.comparison.output.result_files import HTML_FILE
+        from p2pftl.reporting.results.finished_run import COMPARISON_PAGE
 
-        return self.path / HTML_FILE
+        return self.path / COMPARISON_PAGE
 
     @cached_property
     def table(self) -> DataFrame:

@@ -68,7 +68,8 @@ from p2pftl.experiments.runner.finalize import RunOutcome, log_outcome
 from p2pftl.experiments.runner.run_folder import check_outside_scenario
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.policies.attacks.interfaces import list_attackers
-from p2pftl.reporting.results.finished_run import load_run
+from p2pftl.reporting.report.pages.run_report import write_missing_pages
+from p2pftl.reporting.results.finished_run import COMPARISON_FILE, load_run
 from p2pftl.scenario.gpu_allocation import GpuAllocator
 from p2pftl.scenario.ignored_settings import list_ignored_settings
 from p2pftl.scenario.load import ScenarioLayers
@@ -80,7 +81,6 @@ from p2pftl.scenario.sections import TuningSection
 
 logger = logging.getLogger(__name__)
 
-COMPARISON_FILE = "compare.json"
 TUNING_CSV = "tuning.csv"
 TUNING_FOLDER = "tuning"
 SCENARIO_CHANGED = (
@@ -371,13 +371,22 @@ class _Comparison:
         self._run_missing(self.all_specs)
 
     def collect_results(self, twins: TwinSelection) -> list[RunResult]:
-        """Return the result of each variant and seed whose runs are all finished."""
+        """Return the result of each variant and seed whose runs are all finished.
+
+        Each of these runs also gets a page, while its events are loaded.
+        """
+
+        def collect(spec: RunSpec) -> RunResult:
+            run = load_run(spec.folder)
+            write_missing_pages(run)
+            return collect_run_result(spec.variant, spec.seed, run, twins)
+
         groups: dict[tuple[str, int], list[RunSpec]] = {}
         for spec in self.all_specs:
             groups.setdefault((spec.variant, spec.seed), []).append(spec)
         finished = (
-            [collect_run_result(*key, load_run(spec.folder), twins) for spec in specs]
-            for key, specs in groups.items()
+            [*map(collect, specs)]
+            for specs in groups.values()
             if all(spec.summary is not None for spec in specs)
         )
         return [join_folds(runs) if self.options.folds else runs[0] for runs in finished]

@@ -6,7 +6,7 @@ The differences are taken from the scenarios that run, not from what the variant
 import hashlib
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pftl.core import codes
@@ -23,6 +23,13 @@ MAX_VALUE_LENGTH = 120
 # A comparison sets the seeds itself, and a name changes no result.
 _LABEL_KEYS = ("name", "method", "seed")
 _CHECKSUM = re.compile(r"(?<![0-9a-f])([0-9a-f]{8})[0-9a-f]{56}")
+
+
+@dataclass(frozen=True)
+class _Sentence:
+    """An entry of a list that describes itself."""
+
+    text: str
 
 
 def check_variants_differ(rows: Sequence[Variant], tuning: TuningSection | None) -> None:
@@ -78,6 +85,9 @@ def describe_variants(rows: Sequence[Variant], baseline: str) -> list[Variant]:
         name: list(_list_differences(own, settings[baseline])) for name, own in settings.items()
     }
     paths[baseline] = list(dict.fromkeys(path for own in paths.values() for path in own))
+    for row in rows:
+        sentences = (incident.describe() for incident in row.scenario.incidents)
+        settings[row.name]["incidents"] = [*map(_Sentence, sentences)]
     described = []
     for row in rows:
         pairs = [
@@ -93,7 +103,8 @@ def _describe_setting(settings: Mapping[str, Any], name: str, path: KeyPath) -> 
     own = get_value(settings[name], path)
     lists = [get_value(one, path) for one in settings.values()]
     if all(isinstance(one, list) for one in lists):
-        shared = [part for part in own if isinstance(part, dict) and all(part in o for o in lists)]
+        sections = [part for part in own if isinstance(part, dict | _Sentence)]
+        shared = [part for part in sections if all(part in one for one in lists)]
         further = {
             n: [p for p in o if p not in shared] for n, o in zip(settings, lists, strict=True)
         }
@@ -134,6 +145,8 @@ def _format_setting(value: object) -> str:
 
 def _format_value(value: object) -> str:
     """Format a scenario value for display, such as "dirichlet (alpha 0.5)"."""
+    if isinstance(value, list) and value and isinstance(value[0], _Sentence):
+        return ", ".join(f"“{part.text.removesuffix('.')}”" for part in value)
     if isinstance(value, list):
         return f"[{', '.join(map(_format_value, value))}]" if value else "none"
     if isinstance(value, bool):

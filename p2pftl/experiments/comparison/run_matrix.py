@@ -443,11 +443,14 @@ def build_run_specs(
             if source is not None and scenario.source is not None:
                 task = replace(scenario.source, folder=str(source.folder.absolute()))
                 scenario = replace(scenario, source=task)
-            folder_name = f"seed-{seed}-fold-{fold}" if fold else f"seed-{seed}"
-            folder = out / row.name / folder_name
+            folder = out / row.name / name_run_folder(seed, fold)
             text = dump_scenario(scenario)
             specs.append(RunSpec(row.name, seed, scenario, text, folder, source, fold))
     return specs
+
+
+def name_run_folder(seed: int, fold: int) -> str:
+    return f"seed-{seed}-fold-{fold}" if fold else f"seed-{seed}"
 
 
 def list_source_runs(specs: Iterable[RunSpec]) -> list[RunSpec]:

@@ -325,6 +325,7 @@ class _StageRunner:
             no_transfer=baselines.get(NO_TRANSFER_FOLDER),
             report=self.report,
             results_first=True,
+            shown=view.shown_findings,
         )
 
     def _make_plan(self, federation: Federation, view: RunDisplay) -> Plan:

@@ -21,6 +21,7 @@ from p2pftl.reporting.results.evidence import Evidence
 from p2pftl.reporting.results.history import IncidentSpan, RunHistory, build_history
 from p2pftl.reporting.results.plan_facts import PlanInfo
 from p2pftl.reporting.results.profiles import Profiles, read_profiles
+from p2pftl.reporting.results.quarantines import Quarantine, list_quarantines
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners.record import ScannerRecord
 from p2pftl.reporting.results.summary import (
@@ -30,6 +31,8 @@ from p2pftl.reporting.results.summary import (
     read_summary,
 )
 
+COMPARISON_FILE = "compare.json"
+COMPARISON_PAGE = "compare.html"
 LOCAL_BASELINE_FOLDER = "local_baseline"
 NO_TRANSFER_FOLDER = "no_transfer"
 MAX_LISTED_TWINS = 100
@@ -93,6 +96,10 @@ class RunRecord:
     def incident_spans(self) -> list[IncidentSpan]:
         """The incidents, numbered in order of their start."""
         return self.history.number_incidents_by_start()
+
+    @cached_property
+    def quarantines(self) -> list[Quarantine]:
+        return list_quarantines(self.history)
 
     @cached_property
     def scanners(self) -> list[ScannerRecord]:
@@ -170,6 +177,12 @@ class RunRecord:
     def site(self) -> str:
         """Name of the site that recorded the run, or "" for a simulation or rehearsal."""
         return self.state.site
+
+    @property
+    def comparison_link(self) -> str:
+        """The relative URL of the comparison that the run belongs to, or "" without one."""
+        is_member = (self.folder.resolve().parent.parent / COMPARISON_FILE).is_file()
+        return f"../../{COMPARISON_PAGE}" if is_member else ""
 
     @property
     def title(self) -> str:

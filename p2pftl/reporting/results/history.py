@@ -6,7 +6,7 @@ The sections of the report are drawn from it.
 import math
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import Any
@@ -17,6 +17,7 @@ from p2pftl.reporting.results.conditions import ConditionLog
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners import device_history
 from p2pftl.reporting.results.scanners.device_history import DeviceHistory
+from p2pftl.scanner.simulator.faults import FAULTS_FIXED_BY_SERVICE
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
 
@@ -203,11 +204,22 @@ class RunHistory:
         return [row.name for row in rows if not row.is_remote or row.name in self.join_times]
 
     def number_incidents_by_start(self) -> list[IncidentSpan]:
-        """Number the incidents from 1 in order of their start, and return them in this order."""
+        """Number the incidents from 1 in order of their start, and return them in this order.
+
+        A scanner's fault ends with the service that repairs it, which no event announces.
+        """
         ordered = sorted(self.incident_spans, key=lambda span: (span.start, span.kind, span.twins))
         for number, span in enumerate(ordered, 1):
             span.number = number
+            ends = [*self._list_repairs(span), *([] if span.end is None else [span.end])]
+            span.end = min(ends, default=None)
         return ordered
+
+    def _list_repairs(self, span: IncidentSpan) -> Iterator[float]:
+        for name in self.devices.keys() & span.twins:
+            for t, service in self.devices[name].repairs:
+                if t >= span.start and span.kind in FAULTS_FIXED_BY_SERVICE.get(service, ()):
+                    yield t
 
     def _add_shard(self, event: events.TwinReady) -> None:
         self.shards[event.twin] = event

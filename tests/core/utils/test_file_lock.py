@@ -11,9 +11,9 @@ from typer.testing import CliRunner
 
 from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.utils.file_lock import lock_file
-from p2pftl.experiments.comparison.compare import COMPARISON_FILE
 from p2pftl.experiments.runner.run_folder import RunFolder
 from p2pftl.hospital.ledger.ledger_file import LOCK_FILE
+from p2pftl.reporting.results.finished_run import COMPARISON_FILE
 from p2pftl.simulation.cpu_slots import CpuSlots
 from tests.support.cli.app import app
 from tests.support.hospital.ledgers import make_cohort, make_site, release

@@ -1,6 +1,5 @@
 """A comparison refuses variants that are one experiment, and shows how the others differ."""
 
-import re
 from pathlib import Path
 from typing import Any
 
@@ -79,7 +78,7 @@ def test_lists_are_described_by_the_entries_that_not_all_variants_have(tmp_path:
     variants = {"fewer": {"incidents": outages[:-1]}, "later": {"incidents": list_outages(60)}}
     file = write(tmp_path, incidents=outages, variants=variants)
     base, fewer, later = describe_variants(load_variants(file, ()), "gossip")
-    assert re.fullmatch(r"incidents: also \[[^(]*\([^(]*at 50[^(]*\)\]", base.description)
+    assert base.description == "incidents: also “ct-01 is off from 50 s to 51 s”"
     assert later.description == base.description.replace("50", "60").replace("51", "61")
     assert fewer.description == "incidents: only the common ones"
 

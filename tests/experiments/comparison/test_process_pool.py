@@ -16,11 +16,11 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.experiments.comparison.compare import COMPARISON_FILE
 from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 from p2pftl.experiments.comparison.process_pool import FinishedProcess, RunProcessPool
 from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.signals import InterruptHandler
+from p2pftl.reporting.results.finished_run import COMPARISON_FILE
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import Plan, compile_plan
 from tests.support.cli.app import app

@@ -41,11 +41,11 @@ def merge_findings(
             continue
         subject = _NUMBER.sub("", finding.text) if finding.code in _GENERAL_CODES else ""
         groups[finding.code, finding.level, subject].append(finding)
-    for similar in groups.values():
-        place = _describe_runs(runs_by_variant, set(similar))
-        if len(similar) > 1:
-            place = f"this or similar: {place}"
-        yield replace(similar[0], text=f"{similar[0].text} ({place})")
+    for first, *similar in groups.values():
+        place = _describe_runs(runs_by_variant, {first})
+        if similar:  # their twins and numbers differ, so the text must not be said of them
+            place += f". Similar: {_describe_runs(runs_by_variant, set(similar))}"
+        yield replace(first, text=f"{first.text} ({place})")
 
 
 def _describe_runs(

@@ -204,8 +204,12 @@ class ComparisonResults:
         test = self.metrics[key].test
         if self.folds == "sites" or test == "left_out":
             scope = "every model on the patients of a site that was left out of training"
-        elif key.startswith(SITE_PREFIX) or test == "own":
+        elif key.startswith(SITE_PREFIX):
             scope = "each site's model on that site's test patients"
+        elif test == "own":  # unlike the above, which weighs the sites by their patients
+            scope = (
+                "each site's model on that site's test patients, with every site counting equally"
+            )
         elif any(metric.test == "own" for metric in self.metrics):
             scope = "every site's model on the test patients of all sites"
         else:

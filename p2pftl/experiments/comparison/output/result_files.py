@@ -18,10 +18,10 @@ from p2pftl.experiments.comparison.output import figures, tables
 from p2pftl.experiments.comparison.output.html_report import ComparisonInfo, render_comparison_page
 from p2pftl.reporting.report.figures.folder import remove_figures
 from p2pftl.reporting.report.terminal.console import format_table
+from p2pftl.reporting.results.finished_run import COMPARISON_PAGE
 from p2pftl.reporting.results.formatting import format_sentence
 from p2pftl.reporting.results.table import Table, escape_markdown
 
-HTML_FILE = "compare.html"
 SUMMARY_CSV = "summary.csv"
 
 
@@ -32,7 +32,7 @@ def write_result_files(results: ComparisonResults, info: ComparisonInfo, out: Pa
         UsageError: E510 if a file cannot be written
     """
     contents = {
-        HTML_FILE: render_comparison_page(results, info),
+        COMPARISON_PAGE: render_comparison_page(results, info),
         "compare.csv": format_runs_csv(results),
         SUMMARY_CSV: format_summary_csv(results),
         "summary.md": format_markdown_tables(results),
@@ -87,7 +87,7 @@ def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Ite
 
 def list_file_lines(out: Path) -> list[str]:
     """Return the terminal's lines that name the result files in the folder `out`."""
-    return [f"tables {out / SUMMARY_CSV}, .md and .tex", f"report {out / HTML_FILE}"]
+    return [f"tables {out / SUMMARY_CSV}, .md and .tex", f"report {out / COMPARISON_PAGE}"]
 
 
 def format_runs_csv(results: ComparisonResults) -> str:

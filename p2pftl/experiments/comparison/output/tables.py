@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 from statistics import fmean
+from urllib.parse import quote
 
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.experiments.comparison.analysis.run_results import COSTS, SITE_AUROC, RunResult
@@ -15,9 +16,10 @@ from p2pftl.experiments.comparison.analysis.statistics import (
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults, VariantRow
 from p2pftl.experiments.comparison.analysis.targets import measure_time_to_target_score
 from p2pftl.experiments.comparison.grid_points import format_grid_point
-from p2pftl.experiments.comparison.run_matrix import list_grid_axes
+from p2pftl.experiments.comparison.run_matrix import list_grid_axes, name_run_folder
 from p2pftl.experiments.comparison.tuning import TrialResult
 from p2pftl.policies.attacks.script import describe_attacks
+from p2pftl.reporting.report.pages.run_report import REPORT_FILE
 from p2pftl.reporting.results.formatting import (
     NO_VALUE,
     format_bytes,
@@ -164,6 +166,28 @@ def build_settings_table(results: ComparisonResults) -> Table:
         for row in results.finished_variants
     ]
     return Table(("variant", "method", "settings"), lines)
+
+
+def build_run_table(results: ComparisonResults) -> Table:
+    """Tabulate the main score of each run, as a link to the run's page."""
+    key = results.headline_metric.key
+    fold_count = max(map(len, results.runs[0].fold_values.values()), default=0)
+    rows: list[list[object]] = []
+    for seed in sorted({run.seed for run in results.runs}):
+        for fold in range(1, fold_count + 1) or [0]:
+            name = name_run_folder(seed, fold)
+            rows.append([name])
+            for variant in results.finished_variants:
+                run = results.runs_by_variant[variant.name].get(seed)
+                if run is None:
+                    rows[-1].append(None)
+                    continue
+                value = run.values.get(key)
+                if fold:  # a fold may be too small for the score of all folds together
+                    value = run.fold_values[key][fold - 1] if key in run.fold_values else None
+                link = f"{quote(variant.name)}/{name}/{REPORT_FILE}"
+                rows[-1].append(Cell(format_metric(value), link=link))
+    return Table(("run", *(f">{one.name}" for one in results.finished_variants)), rows)
 
 
 def build_fairness_table(results: ComparisonResults, notes: Mapping[str, Sequence[str]]) -> Table:

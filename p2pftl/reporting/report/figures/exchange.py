@@ -144,7 +144,7 @@ def _select_rows(run: RunRecord) -> list[str]:
     names = run.history.list_active_twins()
     state = run.state
     affected = {name for span in run.incident_spans for name in span.twins}
-    affected |= run.history.absent_times.keys()
+    affected |= run.history.absent_times.keys() | {one.twin for one in run.quarantines}
 
     def rank_participant(name: str) -> tuple[bool, float]:
         score = state.rows[name].last_score(state.split)
@@ -182,5 +182,11 @@ def _list_periods(run: RunRecord, name: str) -> Iterator[TimelineSpan]:
         open_end = span.start if span.kind in ("join", "leave") else history.end_time
         until = open_end if span.end is None else span.end
         yield TimelineSpan(name, kind, span.start, until, f"{span.number}: {span.text}")
+    for one in (one for one in run.quarantines if one.twin == name):
+        until = history.end_time if one.end is None else one.end
+        if until > 0:
+            yield TimelineSpan(name, "quarantined", max(one.start, 0.0), until, one.reason)
+        if one.service is not None and one.service >= 0:
+            yield TimelineSpan(name, "service", one.service, one.service)
     if name in run.state.rows and run.state.rows[name].lost:
         yield TimelineSpan(name, "lost", end, end)

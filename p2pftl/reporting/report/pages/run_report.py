@@ -12,6 +12,7 @@ from p2pftl.reporting.report import narrative
 from p2pftl.reporting.report.figures.catalog import list_run_figures, name_training_figure
 from p2pftl.reporting.report.figures.curves import CurveChart
 from p2pftl.reporting.report.figures.figure import Figure
+from p2pftl.reporting.report.figures.measurements import list_measured_charts
 from p2pftl.reporting.report.headline_text import describe_scope
 from p2pftl.reporting.report.page import allow_script, render_page
 from p2pftl.reporting.report.pages import (
@@ -23,7 +24,7 @@ from p2pftl.reporting.report.pages import (
     twins,
 )
 from p2pftl.reporting.report.pages.replay import build_replay
-from p2pftl.reporting.report.pages.story import tell_story
+from p2pftl.reporting.report.pages.story import tell_story, tell_unscripted_events
 from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.report.scanner.run_section import build_scanner_sections, write_scanner_pages
 from p2pftl.reporting.results import privacy
@@ -55,11 +56,20 @@ def write_run_report(folder: Path, full_scanners: Collection[str] = ()) -> Path:
         CheckpointError: E501 or E505 when the events cannot be read, E510 when the report cannot be
             written
     """
-    run = load_run(folder)
-    target = folder / REPORT_FILE
-    write_scanner_pages(run, full_scanners)
+    return _write_pages(load_run(folder), full_scanners, has_charts=True)
+
+
+def write_missing_pages(run: RunRecord) -> None:
+    """Give a run without a report its pages, without the charts, which take seconds to draw."""
+    if not (run.folder / REPORT_FILE).exists():
+        _write_pages(run, (), has_charts=False)
+
+
+def _write_pages(run: RunRecord, full_scanners: Collection[str], *, has_charts: bool) -> Path:
+    target = run.folder / REPORT_FILE
+    write_scanner_pages(run, full_scanners, has_charts=has_charts)
     try:
-        write_atomically(target, render_run_report(run), mode=0o600)
+        write_atomically(target, render_run_report(run, has_charts=has_charts), mode=0o600)
     except OSError as error:
         raise CheckpointError(
             codes.OUTPUT_NOT_WRITABLE,
@@ -70,12 +80,12 @@ def write_run_report(folder: Path, full_scanners: Collection[str] = ()) -> Path:
     return target
 
 
-def render_run_report(run: RunRecord) -> str:
+def render_run_report(run: RunRecord, *, has_charts: bool = True) -> str:
     """Render the report of a run as HTML."""
     # A curve with a single point is not worth showing.
     figures = {
         name: figure
-        for name, figure in list_run_figures(run).items()
+        for name, figure in (list_run_figures(run) if has_charts else {}).items()
         if not isinstance(figure.chart, CurveChart) or len(figure.chart.bands) > 1
     }
 
@@ -93,15 +103,18 @@ def render_run_report(run: RunRecord) -> str:
         verdict=assess_run(run),
         findings=sort_findings([*run.findings, audit.finding]) if audit else run.findings,
         story=tell_story(run),
+        unscripted=tell_unscripted_events(run),
         replay=build_replay(run),
         script=REPLAY_SCRIPT,
         policy=allow_script(REPLAY_SCRIPT),
         audit=audit,
+        has_charts=has_charts,
         has_few_twins=has_few_twins,
         has_models=any(run.folder.glob("models/*.safetensors")),
-        scanners=build_scanner_sections(run),
+        scanners=build_scanner_sections(run, has_charts=has_charts),
         take_figure=take_figure,
         training_figures=[*map(name_training_figure, run.history.training_metrics)],
+        measured_figures=[name for name, *_ in list_measured_charts(run)],
         scope=describe_scope(run.headline, run.state),
         cloud_result=narrative.describe_cloud_result(run.summary, run.incident_spans),
         test_sets=format_test_sets(run.facts.data),

@@ -167,6 +167,8 @@ def _compare_with_local(run: RunRecord) -> str:
     if run.facts.has_partners and LOCAL in run.headline.gains:
         undefined = "Local training has no comparable score on this test set."
         return describe_gain_over_baseline(run.headline, LOCAL) or undefined
+    if run.comparison_link:  # its other variants are the baselines
+        return ""
     if run.facts.has_partners and not run.is_live and run.summary["status"] == "done":
         return "To compare it with local training, set local_baseline: true."
     return "There is no comparison with local training."

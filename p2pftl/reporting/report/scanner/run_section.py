@@ -42,7 +42,7 @@ class ScannerSections:
     updates_withheld: int
 
 
-def build_scanner_sections(record: RunRecord) -> ScannerSections | None:
+def build_scanner_sections(record: RunRecord, *, has_charts: bool = True) -> ScannerSections | None:
     """Build the scanner sections of a run report, or return None if it has no scanners."""
     if not record.scanners:
         return None
@@ -50,7 +50,7 @@ def build_scanner_sections(record: RunRecord) -> ScannerSections | None:
     # A timeline of identical bars would add nothing to the table.
     states = {tuple(scanner.history.lifecycle_changes) for scanner in listed}
     is_eventful = len(states) > 1 or listed[0].history.quarantines
-    timelines = [devices.build_states_figure(record.scanners)] if is_eventful else []
+    timelines = [devices.build_states_figure(record.scanners)] if is_eventful and has_charts else []
     totals = record.state.fleet.scanners.values()
     return ScannerSections(
         FleetOverview(timelines, build_overview_table(listed, _get_link)),
@@ -61,7 +61,9 @@ def build_scanner_sections(record: RunRecord) -> ScannerSections | None:
     )
 
 
-def write_scanner_pages(record: RunRecord, in_full: Collection[str] = ()) -> None:
+def write_scanner_pages(
+    record: RunRecord, in_full: Collection[str] = (), *, has_charts: bool = True
+) -> None:
     """Write the HTML pages of a run's scanners, as twins/NAME.html.
 
     By default, the pages have at most MAX_CHARTS charts in total.
@@ -86,7 +88,8 @@ def write_scanner_pages(record: RunRecord, in_full: Collection[str] = ()) -> Non
     figures = {
         each.name: devices.list_scanner_page_figures(each, record.history) for each in scanners
     }
-    chosen = _choose_charts([each for each in scanners if each.name not in asked], figures)
+    sharing = [each for each in scanners if has_charts and each.name not in asked]
+    chosen = _choose_charts(sharing, figures)
     folder = record.folder / TWINS_FOLDER
     for scanner in scanners:
         name = scanner.name

@@ -8,6 +8,7 @@ from typing import Protocol, TextIO
 
 from p2pftl.core import events
 from p2pftl.core.events import Event
+from p2pftl.core.findings import Finding
 from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.reporting.results.checks import list_opening_findings
 from p2pftl.reporting.results.formatting import (
@@ -35,7 +36,12 @@ class RunDisplay(Protocol):
     """Interface for event sinks that show the progress of a run to the user.
 
     `LiveDisplay`, `PlainDisplay` and `QuietDisplay` implement it.
+
+    Attributes:
+        shown_findings: the findings that it has printed, which the results do not repeat
     """
+
+    shown_findings: list[Finding]
 
     def __call__(self, event: Event) -> None: ...
 
@@ -67,6 +73,7 @@ class PlainDisplay:
         self, stream: TextIO | None = None, now: Callable[[], float] = time.monotonic
     ) -> None:
         self.run_state = RunState()
+        self.shown_findings: list[Finding] = []
         self._stream = stream or sys.stdout
         self._now = now
         self._start = now()
@@ -80,7 +87,8 @@ class PlainDisplay:
         run_state.apply_event(event)
         if isinstance(event, events.RunPlanned):
             self._print_line(describe_run_start(run_state))
-            for finding in list_opening_findings(run_state):
+            self.shown_findings = list_opening_findings(run_state)
+            for finding in self.shown_findings:
                 self._print_line(str(finding))
         # A note with a `kind` can repeat. Hold it back so that it is printed once, with its count.
         if run_state.note_count != self._notes_seen:
@@ -150,6 +158,7 @@ class QuietDisplay:
 
     def __init__(self, stream: TextIO | None = None) -> None:
         self.run_state = RunState()
+        self.shown_findings: list[Finding] = []
         self._stream = stream or sys.stderr
 
     def __call__(self, event: Event) -> None:

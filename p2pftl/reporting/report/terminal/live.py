@@ -10,6 +10,7 @@ from rich.live import Live as Screen
 from rich.text import Text
 
 from p2pftl.core.events import Event, RunPlanned
+from p2pftl.core.findings import Finding
 from p2pftl.core.utils.progress import (
     ROUNDS_TITLE,
     format_progress,
@@ -64,6 +65,7 @@ class LiveDisplay:
         self, console: Console | None = None, now: Callable[[], float] = time.monotonic
     ) -> None:
         self.run_state = RunState()
+        self.shown_findings: list[Finding] = []
         self.console = console or TerminalConsole()
         self._now = now
         self._started_at = now()
@@ -99,7 +101,8 @@ class LiveDisplay:
         with self._lock:
             self.run_state.apply_event(event)
         if isinstance(event, RunPlanned):  # printing redraws the screen, which takes the lock
-            print_findings(self.console, map(str, list_opening_findings(self.run_state)))
+            self.shown_findings = list_opening_findings(self.run_state)
+            print_findings(self.console, map(str, self.shown_findings))
 
     def show_note(self, text: str) -> None:
         self.console.print(text, soft_wrap=True)

@@ -96,6 +96,7 @@ class DeviceHistory:
         daily_values: (time, `observed` at that time) of each assessment of its health
         lifecycle_changes: (time, new state, reason)
         services: (time, description)
+        repairs: (time, kind of service)
         incidents: (time, description)
         quarantines: start of the window -> quarantine
         software_changed: time of the last software version change, or None if there was none
@@ -110,6 +111,7 @@ class DeviceHistory:
     daily_values: list[tuple[float, Mapping[str, Any]]] = field(default_factory=list)
     lifecycle_changes: list[tuple[float, str, str]] = field(default_factory=list)
     services: list[tuple[float, str]] = field(default_factory=list)
+    repairs: list[tuple[float, str]] = field(default_factory=list)
     incidents: list[tuple[float, str]] = field(default_factory=list)
     quarantines: dict[float, QuarantineWindow] = field(default_factory=dict)
     software_changed: float | None = None
@@ -221,5 +223,6 @@ class DeviceHistory:
 
     def _add_service(self, t: float, data: Mapping[str, Any]) -> None:
         self.services.append((t, self._describe_service(data)))
+        self.repairs.append((t, data["kind"]))
         if data["kind"] == "tube_replace":
             self.observed |= {path: None for path in self.observed if path.startswith("tube.")}

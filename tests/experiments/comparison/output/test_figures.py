@@ -3,9 +3,9 @@
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.experiments.comparison.compare import COMPARISON_FILE
 from p2pftl.experiments.comparison.output.figures import CHARTS_FILE, list_comparison_figures
-from p2pftl.experiments.comparison.output.result_files import HTML_FILE, write_result_files
+from p2pftl.experiments.comparison.output.result_files import write_result_files
+from p2pftl.reporting.results.finished_run import COMPARISON_FILE, COMPARISON_PAGE
 from tests.support.cli.app import app
 from tests.support.experiments.comparison_results import ABOUT, results, scenario
 from tests.support.experiments.sweep_results import AXES, swept
@@ -22,7 +22,7 @@ def write(compared, folder):
     """Write the files of a comparison, and return its page and its figures."""
     (folder / COMPARISON_FILE).touch()
     write_result_files(compared, ABOUT, folder)
-    return (folder / HTML_FILE).read_text("utf-8"), list_comparison_figures(folder)
+    return (folder / COMPARISON_PAGE).read_text("utf-8"), list_comparison_figures(folder)
 
 
 def test_comparison_charts_are_exportable_as_figures_with_correct_data(scenario, tmp_path):
