@@ -7,6 +7,7 @@ from p2pftl.reporting.report.figures import figure
 from p2pftl.reporting.results.formatting import format_bytes
 from p2pftl.reporting.results.table import Table
 from studies.faults.chart import Line, ScoreOverTime
+from studies.faults.choice import tabulate_choices
 from studies.faults.conditions import BASELINE, CLOSED_FORM, CONDITIONS, REFERENCE, find_source
 from studies.faults.measurement import TIMES, find_median, measure
 from studies.layout import format_interval, format_mean, tabulate_scores
@@ -86,6 +87,7 @@ def build_tables(results: Results) -> dict[str, Table]:
         "scores": _tabulate_scores(results),
         "confusion": _tabulate_confusion(results),
         "tuning": _tabulate_tuning(results),
+        **tabulate_choices(results),
     }
 
 

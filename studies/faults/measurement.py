@@ -19,6 +19,7 @@ from p2pftl.reporting.results.evaluation.predictions import PredictionTable
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.history import Curves
 from p2pftl.twin.settings import PANEL_SIZE
+from studies.faults.choice import measure_choices
 from studies.faults.cohorts import write_manifests
 from studies.faults.conditions import BASELINE, CONDITIONS, VARIANTS, find_source
 from studies.faults.runs import get_run_folder, run_seed, tune_rates
@@ -75,7 +76,8 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
         for variant in condition.variants:
             results[name][variant] |= _summarize_runs(runs[variant])
             results[name][variant] |= searches.get(name, {}).get(variant, {})
-    return results | {"no image": {"diameter": score_diameter(nodules)}}
+    results["no image"] = {"diameter": score_diameter(nodules)}
+    return {**results, **measure_choices(scenarios, out, seeds)}
 
 
 def average_curves(curves: Curves, twins: int) -> Steps:
