@@ -155,7 +155,8 @@ def render_commands() -> str:
         NOTICE,
         "# Commands",
         "[Exit codes](run-folder.md#exit-codes) are the same for all. Each takes `-v` or `-vv`,"
-        " which show [the log](run-folder.md#the-log).",
+        " which show [the log](run-folder.md#the-log). A linked option is described under the"
+        " command that it links to.",
     ]
     waiting: list[tuple[str, Any]] = [("p2pftl", get_command(app))]
     printed: dict[str, str] = {}
@@ -169,8 +170,8 @@ def render_commands() -> str:
             # Arguments are always listed in full, because their order matters.
             arguments = [line for line in described if not line.startswith("- `-")]
             options = {line.split("`")[1]: line for line in described if line not in arguments}
-            link = f"[{name.removeprefix('p2pftl ')}](#{name.replace(' ', '-')})"
-            lines = "\n".join([*arguments, _render_entries(options, link, printed)]).strip()
+            anchor = name.replace(" ", "-")
+            lines = "\n".join([*arguments, _render_entries(options, anchor, printed)]).strip()
             sections += [f"## {name}", _escape_prose(command.help), lines]
     return "\n\n".join(filter(None, sections)) + "\n"
 
@@ -187,7 +188,11 @@ def _describe_parameter(parameter: Any) -> str:
 
 def render_scenario_keys() -> str:
     """Return the methods, and a section for each mapping in the JSON schema of a scenario."""
-    intro = "[Scenarios](../concepts/scenarios.md) explains how the keys work together."
+    intro = (
+        "[Scenarios](../concepts/scenarios.md) explains how the keys work together. A key is shown"
+        " with its default, as in `fine_tune: 0`. A linked key is described in the section that it"
+        " links to."
+    )
     sections = [NOTICE, "# Scenario keys", intro, "## Methods", _render_methods()]
     for chapter, mappings in groupby(_list_sections(), lambda one: one.path.partition(".")[0]):
         sections.append(f"## {chapter or 'Top level'}")
@@ -203,6 +208,7 @@ def _list_sections() -> Iterator[Section]:
     """Yield each distinct mapping of the schema, depth first."""
     waiting = [("", "", build_json_schema())]
     anchors: dict[str, str] = {}
+    top_level: dict[str, str] = {}
     while waiting:
         path, anchor, mapping = waiting.pop()
         choice = _find_choice(mapping)
@@ -213,7 +219,11 @@ def _list_sections() -> Iterator[Section]:
                 continue
             values = _describe_values(value, f"{path}.{key}".lstrip("."), anchors, children)
             entries[key] = _describe_key(key, value, values, key in mapping.get("required", ()))
-        yield Section(path, choice, anchor, _escape_prose(mapping.get("description", "")), entries)
+        description = _escape_prose(mapping.get("description", ""))
+        if f": {description}." in top_level.get(path, ""):  # the key's own line says the same
+            description = ""
+        top_level = top_level or entries
+        yield Section(path, choice, anchor, description, entries)
         waiting += reversed(children)
 
 
@@ -223,16 +233,26 @@ def _describe_key(key: str, schema: Schema, values: str, is_required: bool) -> s
     if is_required:
         facts.append("**required**")
     elif "default" in schema:
-        facts.append(f"default `{json.dumps(schema['default'])}`")
+        key += f": {json.dumps(schema['default'])}"
         if schema["default"] is None:
             values = values.replace(", `null`", "")
-    meaning = _escape_prose(schema.get("description", "")).rstrip(".") + "."
+    meaning = _escape_prose(schema.get("description", "")).removesuffix(".") + "."
     if values.count(", ") > 1:
-        meaning += f" *Values:* {values}"
-    else:
+        if not _names_every_value(meaning, values):
+            meaning += f" *Values:* {values}"
+    elif values != "boolean" or not isinstance(schema.get("default"), bool):
         facts.insert(0, values)
     details = f" ({'; '.join(facts)})" if facts else ""
     return f"- `{key}`{details}: {meaning}"
+
+
+def _names_every_value(meaning: str, values: str) -> bool:
+    """Return whether `values` are plain names, all of which `meaning` quotes or lists."""
+    if not re.fullmatch(r"`\w+`(, `\w+`)*", values):
+        return False
+    *names, last = re.findall(r"\w+", values)
+    is_quoted = all(re.search(f'[`"]{name}[`"]', meaning) for name in [*names, last])
+    return is_quoted or f"{', '.join(names)} or {last}" in meaning
 
 
 def _render_alternatives(alternatives: Sequence[Section], printed: dict[str, str]) -> Iterator[str]:
@@ -249,34 +269,38 @@ def _render_alternatives(alternatives: Sequence[Section], printed: dict[str, str
         yield f"Every built-in choice of `{first.path}` has these keys, in addition to its own:"
         yield "\n".join(common)
     for number, section in enumerate(alternatives, 1):
+        own = {key: line for key, line in section.entries.items() if line not in common}
         unnamed = "your own class" if first.choice else f"form {number}"
         name = section.choice or unnamed
         if section.anchor:
             yield f'<a id="{section.anchor}"></a>'
         if section.choice or others:
             yield f"### {section.path}: {name}"
+        if section.choice:  # it may repeat a choice of an outer mapping, as a domain's source does
+            whole = "\n".join([section.choice, section.description, *own.values()])
+            if printed.setdefault(whole, section.anchor) != section.anchor:
+                yield f"See [{name}](#{printed[whole]})."
+                continue
         yield section.description
-        own = {key: line for key, line in section.entries.items() if line not in common}
-        label = name if others else section.path
-        yield _render_entries(own, f"[{label}](#{section.anchor})", printed)
+        yield _render_entries(own, section.anchor, printed)
 
 
-def _render_entries(entries: dict[str, str], link: str, printed: dict[str, str]) -> str:
+def _render_entries(entries: dict[str, str], anchor: str, printed: dict[str, str]) -> str:
     """List keys or options, with only a link for those that an earlier section describes.
 
-    `printed` maps each line to the link to its section. New lines are added to it with `link`.
+    `printed` maps each line to the anchor of its section. New lines are added to it with `anchor`.
     """
-    lines = []
-    repeated = defaultdict(list)
+    lines, links = [], []
     for name, line in entries.items():
         if line in printed:
             mark = " (**required**)" if "**required**" in line else ""
-            repeated[printed[line]].append(f"`{name}`{mark}")
+            links.append(f"[`{name}`](#{printed[line]}){mark}")
         else:
-            printed[line] = link
+            printed[line] = anchor
             lines.append(line)
-    references = [f"- {', '.join(names)}: see {home}." for home, names in repeated.items()]
-    return "\n".join([*lines, *references])
+    if links:
+        lines.append(f"- {', '.join(links)}")
+    return "\n".join(lines)
 
 
 def _render_methods() -> str:
@@ -317,11 +341,14 @@ def _describe_values(
         kind = "list of" if "items" in schema else "for each name:"
         return f"{kind} {_describe_values(inner, path, anchors, children)}"
     kind = schema.get("type", "anything")
-    limits = {sign: schema[key] for key, sign in BOUNDS.items() if key in schema}
-    bounds = [
-        f"{sign}&nbsp;{limit:{',' if isinstance(limit, int) else 'g'}}"
-        for sign, limit in limits.items()
-    ]
+    limits = {
+        sign: f"{schema[key]:{',' if isinstance(schema[key], int) else 'g'}}"
+        for key, sign in BOUNDS.items()
+        if key in schema
+    }
+    bounds = [f"{sign}&nbsp;{limit}" for sign, limit in limits.items()]
+    if limits.keys() == {"≥", "≤"} and schema["minimum"] >= 0:
+        bounds = ["\N{EN DASH}".join(limits.values())]
     return f"{TYPES.get(kind, kind)} {' and '.join(bounds)}".strip()
 
 
