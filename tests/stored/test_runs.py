@@ -161,7 +161,10 @@ def test_comparison_is_repeated_without_losing_a_run(release: str, tmp_path: Pat
     runs = {name: read_tree(folder / f"both/{name}/seed-1") for name in ("gossip", "local")}
     scores = [row["mean"] for row in read_rows(folder / "both/summary.csv")]
     printed = call(folder, "compare study.yaml --methods gossip,local --seeds 1 --out both")
-    assert runs == {name: read_tree(folder / f"both/{name}/seed-1") for name in runs}
+    for name, before in runs.items():
+        after = read_tree(folder / f"both/{name}/seed-1")
+        assert after.pop("report.html")  # the page that the comparison links to
+        assert after == before
     assert (f"p2pftl {release} has computed" in printed) == (release != p2pftl.__version__)
     assert [row["mean"] for row in read_rows(folder / "both/summary.csv")][:2] == scores[:2]
 
