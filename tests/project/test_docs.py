@@ -383,7 +383,7 @@ def test_custom_metric_example_appears_in_summary_report_and_comparison(
     document = json.loads((run / "summary.json").read_text())
     assert 0 <= document["mean"]["SensitivityAt"] <= 1
     title = "ensitivity at 80 % specificity"
-    assert not (run / "report.html").exists()
+    assert "adds the charts" in (run / "report.html").read_text()
     assert CliRunner().invoke(app, ["report", str(run)]).exit_code == 0
     assert f">s{title}</th>" in (run / "report.html").read_text()
     page = (docs_folder / "pair" / "compare.html").read_text()
@@ -486,6 +486,7 @@ def test_run_folder_docs_list_every_summary_key_and_output_file(
     # these only with their section of the scenario, where they are tested
     assert top == flat | {
         "source",
+        "measurements",
         "attackers",
         "privacy",
         "public_model",
