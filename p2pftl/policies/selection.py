@@ -37,7 +37,7 @@ class Fastest(Selection):
 
     def plan(self, view: PeerView) -> Weights:
         peers = _list_available(view)
-        peers = [peers[place] for place in view.random.permutation(len(peers))]
+        peers = [peers[place] for place in view.random.permutation(len(peers)).tolist()]
         peers.sort(key=lambda peer: round(peer.latency, LATENCY_DIGITS))
         chosen = peers[: self.k]
         if len(peers) > self.k and view.random.random() < self.explore:
@@ -82,7 +82,7 @@ class ByEvidence(Selection):
         chances += MIN_CHANCE_OF_ASKING
         count = min(self.k, len(peers))
         places = view.random.choice(len(peers), count, replace=False, p=chances / chances.sum())
-        return {peers[place].name: 1 / (1 + count) for place in places}
+        return {peers[place].name: 1 / (1 + count) for place in places.tolist()}
 
     def weigh(self, view: PeerView, weights: Weights) -> Weights:
         evidence = view.state.setdefault("evidence", {})

@@ -1,9 +1,9 @@
 """Call a twin's `Selection` with what the twin knows, and check what it returns."""
 
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from numbers import Real
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -178,10 +178,12 @@ class SelectionCall:
         return self._scores[name, split]
 
 
-def _list_foreign_types(value: object) -> Iterator[type]:
+def _list_foreign_types(value: Any) -> Iterator[type]:
     """Yield the types in a value that a checkpoint would refuse, or restore as another type."""
-    if type(value) in (dict, list, tuple, set, frozenset):
-        for part in value.items() if isinstance(value, dict) else cast("Iterable[object]", value):
+    if type(value) is dict:
+        yield from _list_foreign_types([*value.items()])
+    elif type(value) in (list, tuple, set, frozenset):
+        for part in value:
             yield from _list_foreign_types(part)
     elif not isinstance(value, int | float | str | bytes | np.ndarray | np.generic | None):
         yield type(value)

@@ -46,7 +46,7 @@ from p2pftl.topology.links import Link
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.timeline import check_incidents
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
-from p2pftl.twin.selection import Selection
+from p2pftl.twin.selection import PeerView, Selection, Weights
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 from tests.fault_simulator.secure_sums import BatchSums
 from tests.fault_simulator.task import GoalTask, UnequalTask
@@ -251,12 +251,12 @@ class LeastAsked(Selection):
 
     uses_patients = True
 
-    def plan(self, view):
+    def plan(self, view: PeerView) -> Weights:
         peer = min(view.neighbours, key=lambda one: view.state.get(one.name, 0))
         view.state[peer.name] = view.note["asked"] = view.state.get(peer.name, 0) + 1
         return {peer.name: 0.5}
 
-    def weigh(self, view, weights):
+    def weigh(self, view: PeerView, weights: Weights) -> Weights:
         return {name: 0.4 if view[name].score() and view[name].note else 0.5 for name in weights}
 
 

@@ -93,8 +93,8 @@ class Measurements:
         shutil.rmtree(folder)
 
     def _score_round(self, file: Path, twin: str, executor: ModelSource) -> dict[str, Any]:
-        row: dict[str, Any]
-        row, mean = read_state_file(file, [])
+        stored: tuple[dict[str, Any], Vector | None] = read_state_file(file, [])
+        row, mean = stored
         if mean is not None:
             row["average"] = self._score(mean, twin, "test", row["round"] - 1, executor)
             write_state_file(file, pack_state((row, None)))  # for a run that gets more rounds
