@@ -50,7 +50,8 @@ def test_compare_api_returns_results_table_and_html_report() -> None:
     result = compare(model=Net(), seeds=1)
     assert list(result.table.query("metric == 'accuracy'")["variant"]) == ["gossip", "local"]
     assert html.escape(result.report.read_text()) in result._repr_html_()
-    assert not list(result.path.rglob("report.html"))
+    pages = [page.read_text() for page in result.path.rglob("report.html")]
+    assert ['<figure class="chart' in page for page in pages] == [False, False]  # they take seconds
 
 
 @pytest.mark.slow

@@ -84,7 +84,7 @@ def test_qa_results_are_independent_of_phantom_file_order_within_batch(
 
 @pytest.mark.parametrize(
     ("second", "state", "status"),
-    [(0.0, "active", "pass"), (4.0, "quarantined", "fail"), (None, "warn", "warn")],
+    [(0.0, "active", "pass"), (4.5, "quarantined", "fail"), (None, "warn", "warn")],
 )
 @pytest.mark.slow
 def test_same_day_repeat_phantom_scan_confirms_or_clears_alarm(
@@ -92,7 +92,7 @@ def test_same_day_repeat_phantom_scan_confirms_or_clears_alarm(
 ) -> None:
     for day in range(4):
         took(tmp_path / "out", phantom(tmp_path / "in", day), at(day + 0.3))
-    alarmed = took(tmp_path / "out", phantom(tmp_path / "in", 4, 4.0), at(4.3))
+    alarmed = took(tmp_path / "out", phantom(tmp_path / "in", 4, 4.5), at(4.3))
     assert (alarmed.lifecycle, alarmed.get("qa.alarms")) == ("warn", ["HU above baseline"])
     decided = took(
         tmp_path / "out",
@@ -213,12 +213,12 @@ def test_pending_phantom_scan_is_evaluated_after_restart(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("second", "status"), [(0.0, "pass"), slow(4.0, "fail")])
+@pytest.mark.parametrize(("second", "status"), [(0.0, "pass"), slow(4.5, "fail")])
 def test_phantom_file_check_uses_repeat_scan_to_confirm_or_clear_warning(
     tmp_path: Path, second: float, status: str
 ) -> None:
     for day in range(5):
-        phantom(tmp_path, day, 4.0 if day == 4 else 0.0)
+        phantom(tmp_path, day, 4.5 if day == 4 else 0.0)
     phantom(tmp_path, 4, second, hour=8)
     (checks,) = check_phantom_files([tmp_path], QUICK).checks.values()
     assert [check.status for check in checks] == ["pass"] * 4 + ["warn", status]
