@@ -28,6 +28,13 @@ class Grid:
             scores[untried[0]] = score(untried[0])
 
 
+class WholeGrid(Grid):
+    """A grid for a threshold, whose scores have plateaus at which a local search would stop."""
+
+    def search(self, score: Callable[[float], float]) -> dict[float, float]:
+        return {value: score(value) for value in dict.fromkeys((self.start, *self.values))}
+
+
 def summarize_search(scores: dict[float, float]) -> dict[str, Any]:
     """Return the `tried` values with their scores, and the `best` value, for a results file."""
     return {"tried": sorted(scores.items()), "best": max(scores, key=scores.__getitem__)}

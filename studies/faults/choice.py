@@ -13,7 +13,7 @@ from p2pftl.reporting.results.table import Table
 from studies.faults import hidden_groups
 from studies.faults.conditions import BASELINE, CLOSED_FORM
 from studies.faults.hidden_groups import Group
-from studies.grid import LEARNING_RATES, Grid
+from studies.grid import LEARNING_RATES, Grid, WholeGrid
 from studies.layout import format_mean
 from studies.measure import compare_estimates, run_variant, tune_variant
 from studies.study import Results
@@ -39,8 +39,8 @@ GROUPS = {
 }
 GRID = Grid("training.lr", LEARNING_RATES, 0.1)
 # By default, clustered FL estimates this threshold from the noise, which small sites never pass.
-SPLIT_GRID = Grid("cloud.gamma", (0.0, 0.5, 0.55, 0.6, 0.65, 0.7, 0.75), 0.6)
-GRIDS = {CLOSED_FORM: [], "clustered": [SPLIT_GRID, GRID]}
+SPLIT_GRID = WholeGrid("cloud.gamma", (0.55, 0.6, 0.65, 0.7, 0.75), 0.6)
+GRIDS: dict[str, list[Grid]] = {CLOSED_FORM: [], "clustered": [SPLIT_GRID, GRID]}
 TUNING_SEED = 101
 
 

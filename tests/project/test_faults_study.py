@@ -8,8 +8,10 @@ import pytest
 
 from p2pftl.reporting.results.history import CurvePoint
 from studies.faults import count_converged
+from studies.faults.choice import GROUPS
 from studies.faults.cohorts import write_manifests
 from studies.faults.conditions import CONDITIONS, VARIANTS, find_source
+from studies.faults.hidden_groups import SITES, write_manifest
 from studies.faults.measurement import (
     average_curves,
     find_convergence,
@@ -134,3 +136,42 @@ def test_gossip_among_32_twins_overtakes_only_the_server_with_a_slow_uplink() ->
     fast_server = compute_seconds("many-gigabit", "fedavg")
     assert fast_server == pytest.approx(0.6, abs=0.05)
     assert fast_server < compute_seconds("many", "exponential") < compute_seconds("many", "fedavg")
+
+
+def test_choosing_helps_only_where_labels_conflict() -> None:
+    results = read_results("faults")
+
+    def compute_lead(condition, variant, other):
+        own, others = (results[condition][one]["auroc"]["mean"][0] for one in (variant, other))
+        return round(100 * (own - others), 1)
+
+    for name in GROUPS:
+        assert {len(runs["seeds"]) for runs in results[name].values()} == {10}
+        assert min(compute_lead(name, "lda", one) for one in ("evidence", "fastest")) > 0
+        has_conflict = "label" in name
+        assert (results[name]["evidence"]["auroc"]["verdict"] == "better") == has_conflict
+        assert results[name].get("clustered", {"splits": 0})["splits"] == 10 * has_conflict
+    assert compute_lead("all alike", "evidence", "fedavg") == -0.3
+    assert compute_lead("swapped labels", "evidence", "groups") == -0.4
+    assert compute_lead("other label", "evidence", "groups") == -1.6
+    links = results["unlike links"]
+    assert round(compute_lead("unlike links", "fastest", "random")) == -4
+    share = links["fastest"]["virtual_seconds"] / links["random"]["virtual_seconds"]
+    assert share == pytest.approx(0.75, abs=0.02)
+
+
+def test_hidden_groups_keep_each_patient_at_one_site_and_on_one_side(tmp_path: Path) -> None:
+    nodules = [
+        {"row": str(row), "patient": f"p{row // 2}", "label": "benign", "contrast": "0"}
+        for row in range(360)
+    ]
+    sides = {}
+    for scored in ("validation", "test"):
+        write_manifest(tmp_path / "sites.csv", nodules, GROUPS["swapped labels"], 1, scored)
+        rows = [*csv.DictReader((tmp_path / "sites.csv").read_text().splitlines())]
+        assert len({(row["patient"], row["site"], row["split"]) for row in rows}) == len(rows) / 2
+        swapped = {row["site"] for row in rows if row["label"] == "positive"}
+        assert swapped == {*SITES[2::3]}
+        sides[scored] = {row["patient"] for row in rows if row["split"] == "test"}
+    assert sides["test"]
+    assert not sides["test"] & sides["validation"]
