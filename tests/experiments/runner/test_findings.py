@@ -49,7 +49,9 @@ def test_one_added_check_appears_in_every_output(
     assert plan.index(line) < plan.index("graph")
     ran = run_locally(file, out=tmp_path / "run")
     assert ran.out.index(line) < ran.out.index("round 1/1")
-    assert ran.out.index("result on") < ran.out.rindex(line) < ran.out.index("\nnote ")
+    assert ran.out.count(line) == 1
+    assert ran.out.index("result on") < ran.out.index(LATE_TEXT) < ran.out.index("\nnote ")
+    assert CODE in ran.out.partition("see also")[2].splitlines()[0]
     screen = io.StringIO()
     for show in ("__call__", "replay"):  # a resumed run replays its plan
         getattr(LiveDisplay(TerminalConsole(file=screen)), show)(ran.of(RunPlanned)[0])

@@ -30,7 +30,8 @@ def _describe_plan(toy: Toy) -> events.RunPlanned:
         "robustness": {"tolerates": ["one attacker"] if settings.aggregator.is_robust else []},
     }
     if settings.cloud and toy.coordinator.is_asynchronous:
-        facts["cloud"] = {"every": settings.cloud.every, "buffer": toy.coordinator.buffer}
+        buffer = toy.coordinator.count_buffered_uploads(len(settings.twins))
+        facts["cloud"] = {"every": settings.cloud.every, "buffer": buffer}
     return events.RunPlanned(
         t=0, name="", seed=1, rounds=settings.rounds, classes=(), synthetic=True, facts=facts
     )
