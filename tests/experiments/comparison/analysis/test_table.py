@@ -261,7 +261,7 @@ def test_comparison_report_is_valid_html_with_verdicts_charts_and_caveats(
     links = re.findall('<a href="([^"]*)', text)
     files = {link for link in links if f'id="{link[1:]}"' not in text}
     pages = {link for link in files if re.fullmatch(r"\w+/seed-\d/report.html", link)}
-    assert len(pages) == 4 * 6
+    assert len(pages) == 4 * 8
     assert files == {"summary.tex", "summary.md", "summary.csv", *pages}
     assert "p2pftl report base/seed-1" in text
     assert len(re.findall(r'aria-label="Confusion matrix of ', text)) == 4
