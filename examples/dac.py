@@ -22,7 +22,7 @@ class Dac(Selection):
         return dict.fromkeys(sorted(draws, key=draws.get)[-self.k :], 1 / (self.k + 1))
 
     def weigh(self, view, weights):
-        view.note.update({name: 1 / view[name].score()["loss"] for name in weights})
+        view.note.update({name: 1 / max(view[name].score()["loss"], 1e-6) for name in weights})
         for name in sorted(weights, key=view.note.get):  # the most similar peer's estimates win
             view.state.update(view[name].note)
         total = view.samples + sum(view[name].samples for name in weights)
