@@ -228,13 +228,23 @@ class Cloud:
         header = update.header
         has_begun = any(self._starts_deadline(other.header) for other in self.uploads.values())
         if (self._starts_deadline(header) and not has_begun) or not self.uploads:
-            self.set_deadline(t + self._find_head_start(header) + self.cloud_settings.deadline)
+            self.set_deadline(t + self._find_head_start(header) + self._choose_wait(header))
         self.uploads[header.sender] = update
         self.latest_rounds[header.sender] = header.round
         self.attendance.absent.discard(header.sender)
         if header.withheld and self.settings.takes_part(header.sender, header.round):
             self.lasting_values.pop(header.sender, None)  # its scanner is no longer trusted
         self._close_round_if_complete(t)
+
+    def _choose_wait(self, upload: MessageHeader) -> float:
+        """Return the seconds for which an upload waits for others.
+
+        A straggler gets its reply sooner. After a whole deadline it would start its next round as
+        late as it was in this one, and so never get back into step.
+        """
+        is_late = self.attendance.get_late_start(upload) is not None
+        is_minority = 2 * len(self.attendance.starts) <= len(self.settings.everyone)
+        return self.cloud_settings.deadline / (2 if is_late and is_minority else 1)
 
     def _starts_deadline(self, upload: MessageHeader) -> bool:
         # A twin that is behind or early uploads at any time, which must not hurry the others.

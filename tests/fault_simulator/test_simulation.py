@@ -53,6 +53,7 @@ FOUND = {
     6035: "a twin that died after its last round was revived before an incident that was past",
     11382: "a run could not pause if it waited only for a scripted crash",
     21996: "a twin that crashed in its last round, as scripted, sent messages into others' past",
+    600118: "a twin that was late for the cloud once stayed late for good",
     900002: "two twins skipped rounds in turn, and each waited for the other",
     1000117: "the smaller part of a split network was taken to lack batches",
     2000007: "a twin that was alone paused so long that the others left it out of every sum",
