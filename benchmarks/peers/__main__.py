@@ -36,7 +36,8 @@ NO_TELEMETRY = {
 }
 PACKAGES = {
     "flower": ("flwr[simulation]",),
-    "pfl": ("pfl[pytorch]",),  # only for `benchmarks.gpu`
+    # Only for `benchmarks.gpu`. pfl 0.6 declares Python 3.12 as its last, but runs on later ones.
+    "pfl": ("--ignore-requires-python", "--only-binary=numpy,scipy", "pfl"),
     "nvflare": ("nvflare",),
     "fluke": ("fluke-fl",),
     "p2pfl": ("p2pfl[torch,dp]", "pyarrow<20", "huggingface_hub<1"),
