@@ -38,7 +38,7 @@ def test_message_fuzzer_detects_disabled_security_check(
     if defence == "signatures":
         monkeypatch.setattr(ParticipantKeys, "is_signed_by", lambda *_: True)
     elif defence == "round limit":
-        monkeypatch.setattr("p2pftl.twin.twin.inbox.find_round_limit", lambda *_, **__: math.inf)
+        monkeypatch.setattr("p2pftl.twin.inbox.find_round_limit", lambda *_, **__: math.inf)
     else:
         monkeypatch.setitem(HEADER_INTEGER_RANGES, "incarnation", range(2**64))
         monkeypatch.setitem(HEADER_INTEGER_RANGES, "seq", range(2**64))

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from p2pftl.core import events as facts
@@ -137,8 +138,8 @@ def in_terminal(
 
 
 MOMENTS: list[tuple[str, float, int, tuple[str, ...]]] = [
-    ("start", 0.45, signal.SIGINT, ()),
-    ("start", 0.6, signal.SIGTERM, ()),
+    ("start", 0.3, signal.SIGINT, ()),
+    ("start", 0.45, signal.SIGTERM, ()),
     ("reading the scenario", 0.1, signal.SIGINT, ()),
     ("first scan", 0.0, signal.SIGTERM, ("--set", "data.cache=FRESH")),
     ("starting Ray", 0.2, signal.SIGINT, ()),
@@ -150,13 +151,13 @@ MOMENTS: list[tuple[str, float, int, tuple[str, ...]]] = [
     ("running the local", 0.1, signal.SIGTERM, ("--set", "rounds=3")),
     ("done at", 0.0, signal.SIGINT, ("--set", "rounds=2", "--set", "local_baseline=false")),
     ("digest", 0.0, signal.SIGTERM, ("--set", "rounds=2", "--set", "local_baseline=false")),
-    ("start", 0.3, signal.SIGINT, ("--executor", "local")),
+    ("start", 0.15, signal.SIGINT, ("--executor", "local")),
     ("round 1/400", 0.0, signal.SIGHUP, ("--executor", "local")),
     ("running the local", 0.0, signal.SIGINT, ("--executor", "local", "--set", "rounds=3")),
 ]
 
 
-@pytest.mark.slow_cases(7)
+@pytest.mark.slow_cases(5)
 @pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize(("moment", "delay", "number", "arguments"), MOMENTS)
@@ -174,7 +175,9 @@ def test_signal_in_any_run_phase_exits_cleanly(
     with started(tmp_path, short, synthetic_cache, *given) as run:
         if moment == "first scan":  # progress lines come by the clock, and are off in tests
             run.until(lambda: any(files for _, _, files in os.walk(fresh_cache)))
-        elif moment != "start":
+        elif moment == "start":  # Python's own start may take long on a busy machine
+            run.until(lambda: psutil.Process(run.process.pid).cpu_times().user >= 0.1)
+        else:
             run.until(moment)
         time.sleep(delay)
         run.signal(number)
@@ -185,6 +188,7 @@ def test_signal_in_any_run_phase_exits_cleanly(
 @pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("moment", ["starting Ray", "importing torch", "first state", "ct-01"])
+@pytest.mark.slow_cases(2)
 def test_terminal_ctrl_c_stops_all_ray_processes(
     moment: str, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
@@ -198,6 +202,7 @@ def test_terminal_ctrl_c_stops_all_ray_processes(
 @pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("gap", [0.02, 0.5, 1.5])
+@pytest.mark.slow_cases(1)
 def test_repeated_ctrl_c_still_exits_cleanly(
     gap: float, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
