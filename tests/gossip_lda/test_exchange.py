@@ -127,6 +127,7 @@ def make_storm(seed: int, **settings: Any) -> Sites:
 
 @pytest.mark.parametrize("seed", keep_fast(range(1, 22), 1))
 @pytest.mark.slow
+@pytest.mark.slow_cases(7)
 def test_gossip_lda_matches_centralised_lda_despite_network_faults(
     seed: int, tmp_path: Path
 ) -> None:

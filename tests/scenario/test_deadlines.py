@@ -47,6 +47,7 @@ METHODS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("delay", keep_fast(DELAYS, "slow twin"))
 @pytest.mark.parametrize("method", keep_fast(METHODS, "fedavg"))
 @pytest.mark.slow
+@pytest.mark.slow_cases(10)
 def test_slow_twins_or_links_do_not_change_models_under_default_round_deadlines(
     tmp_path: Path, method: str, delay: str
 ) -> None:

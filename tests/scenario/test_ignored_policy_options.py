@@ -120,6 +120,7 @@ def test_asynchronous_deadline_is_reported_as_ignored_if_the_server_ends_every_r
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.slow_cases(6)
 def test_every_plugin_option_affects_the_run_or_is_reported_as_ignored(
     tmp_path: Path, method: str
 ) -> None:

@@ -127,6 +127,7 @@ def test_settings_that_the_plan_drops_are_reported_as_ignored(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.slow_cases(6)
 def test_config_key_is_reported_as_ignored_exactly_if_it_does_not_affect_the_run(
     tmp_path: Path, method: str
 ) -> None:

@@ -129,6 +129,7 @@ def test_each_scan_setting_changes_synthetic_images_without_a_rescan(sources, tm
 @pytest.mark.parametrize("arrivals", [None, {"rate": 3600, "start": 1}], ids=["fixed", "arrivals"])
 @pytest.mark.parametrize("kind", [*SLICES, *VOLUMES, *WITHOUT_DEVICE, *WITHOUT_HU, "synthetic"])
 @pytest.mark.slow
+@pytest.mark.slow_cases(12)
 def test_each_incident_changes_images_or_state_or_is_refused_or_noted(
     kind, arrivals, sources, tmp_path
 ):

@@ -51,6 +51,7 @@ CASES = [
 
 @pytest.mark.parametrize(("method", "topology", "uplink"), CASES)
 @pytest.mark.slow
+@pytest.mark.slow_cases(15)
 def test_run_on_slow_links_keeps_to_all_rates_and_nobody_is_late(
     tmp_path: Path, method: str, topology: str, uplink: str
 ) -> None:

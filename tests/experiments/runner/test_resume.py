@@ -115,6 +115,7 @@ DRAWN = np.random.default_rng(18).uniform(size=8)  # one for each pair of execut
 )
 @pytest.mark.slow
 @pytest.mark.ray
+@pytest.mark.slow_cases(1)
 def test_run_killed_at_random_point_resumes_to_identical_result(
     first: str,
     then: str,

@@ -48,6 +48,7 @@ def test_thorax_noise_map_matches_filtered_backprojection(kernel):
 @pytest.mark.slow
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("side", [128, 256, 512])
+@pytest.mark.slow_cases(3)
 def test_thorax_noise_map_matches_filtered_backprojection_at_larger_sizes(kernel, side):
     check_local(kernel, side)
 

@@ -273,6 +273,7 @@ def test_removing_site_during_secure_aggregation_aborts_without_resending_data(
 
 
 @pytest.mark.parametrize("knows_release", [True, False], ids=["lacks total", "lacks release"])
+@pytest.mark.slow_cases(1)
 def test_machine_lost_between_the_sums_of_three_sites_does_not_block_the_end(
     knows_release: bool, four_sites: list[PrivateSite], tmp_path: Path
 ) -> None:
