@@ -49,7 +49,8 @@ START_ATTEMPTS = 5
 AGENT_TIMEOUT_MESSAGE = b"Timed out waiting for file"  # in the raylet's log
 MAX_CAUSE_LENGTH = 200  # characters
 CHECK_INTERVAL = 1.0  # seconds of waiting between two checks that Ray is alive
-START_POLL_INTERVAL = 0.1  # seconds
+START_POLL_INTERVAL = 0.05  # seconds
+SEARCH_INTERVAL = 1.0  # seconds; finding a process's children reads every process of the machine
 ADDRESS_FILE = "ray/ray_current_cluster"  # below RAY_TMPDIR; `ray.init` connects to this address
 MIN_OBJECT_STORE_BYTES = 100_000_000
 MEMORY_HINT = "check that there is enough free memory"
@@ -297,15 +298,15 @@ class RayCluster:
                 env=os.environ | create_ray_home(folder),
                 start_new_session=True,
             )
+        next_search = 0.0
         while not address_file.exists():
             raise_if_stopped()
             if (code := self._head.poll()) is not None:
                 lines = (folder / HEAD_LOG).read_text(errors="replace").splitlines()
                 raise ChildProcessError(lines[-1] if lines and code > 0 else "it was killed")
-            for child in psutil.Process(self._head.pid).children():  # Ray would wait for minutes
-                with contextlib.suppress(psutil.Error):
-                    if child.name() in head.VITAL_PROCESSES and child.status() == "zombie":
-                        raise ChildProcessError(f"its process {child.name()} died")
+            if time.monotonic() > next_search:
+                _check_vital_processes(self._head.pid)
+                next_search = time.monotonic() + SEARCH_INTERVAL
             time.sleep(START_POLL_INTERVAL)
 
     def _kill_head(self) -> None:
@@ -324,6 +325,14 @@ class RayCluster:
                 cause = "its agent missed Ray's limit of 15 s"
         cores = format_count(count_usable_cores(), "core")
         return f"{cause} (load {os.getloadavg()[0]:.0f} on {cores})"
+
+
+def _check_vital_processes(head_pid: int) -> None:
+    """Raise `ChildProcessError` if one has died, for which Ray would wait for minutes."""
+    for child in psutil.Process(head_pid).children():
+        with contextlib.suppress(psutil.Error):
+            if child.name() in head.VITAL_PROCESSES and child.status() == "zombie":
+                raise ChildProcessError(f"its process {child.name()} died")
 
 
 def _check_disconnected() -> None:
