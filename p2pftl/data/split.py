@@ -22,7 +22,7 @@ The Dirichlet split follows Hsu, Qi and Brown 2019, https://arxiv.org/abs/1909.0
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, ClassVar, Literal, Protocol, runtime_checkable
 
@@ -309,7 +309,8 @@ class ByScanner(PatientSplit):
         origin = self._get_origin
         all_samples = [sample for samples in patients.values() for sample in samples]
         scanners = sorted({*map(origin, all_samples)})
-        group_of = {scanner: self._scanner_group(scanner, scanners) for scanner in scanners}
+        entries = {*self._list_prefixes().values()}
+        group_of = {one: self._scanner_group(one, scanners, entries) for one in scanners}
         group_sizes = Counter(group_of[origin(sample)] for sample in all_samples)
         grouped = {}
         turns: list[int] = []  # a random order of the patients, in which they settle full ties
@@ -333,14 +334,16 @@ class ByScanner(PatientSplit):
         given = (self.twins or {}).items()
         return {name: (own,) if isinstance(own, str) else own for name, own in given}
 
-    def _scanner_group(self, scanner: str, scanners: Sequence[str]) -> str:
+    def _scanner_group(
+        self, scanner: str, scanners: Sequence[str], entries: Iterable[tuple[str, ...]]
+    ) -> str:
         if not scanner:
             problem = "some images have no scanner name"
             fix = "fill a column site or scanner in every line, or use another split"
             raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split", fix=fix)
         if self.twins is None:
             return scanner.split(" ")[0] if self.by == "vendor" else scanner
-        fitting = {entry for entry in self._list_prefixes().values() if scanner.startswith(entry)}
+        fitting = {entry for entry in entries if scanner.startswith(entry)}
         # Prefer exact matches, so that scanner CT10 does not also fall under the prefix CT1.
         exact = {entry for entry in fitting if scanner in entry}
         texts = sorted(map(", ".join, exact or fitting))

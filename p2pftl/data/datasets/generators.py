@@ -69,6 +69,7 @@ def _list_parts(value: Any) -> Iterable[tuple[object, object]]:
             return [
                 (key, part)
                 for base in value.__mro__
+                if base.__module__ not in ("builtins", "typing")  # they are large, and hold none
                 for key, part in vars(base).items()
                 if key in ("__getitem__", "__call__") or isinstance(part, _GENERATOR_TYPES)
             ]

@@ -119,14 +119,16 @@ class SiteDataset:
                 is_random = is_random or draw_from_each(self.generators) != untouched
                 if size == 1 or not is_random:
                     items += block
-        if self.sample_digest != self._hash_sampled_items():
+        # Items that draw no random numbers do not depend on the seed, and have been read already.
+        again = self._read_sample() if is_random else [items[k].digest for k in self._list_sample()]
+        if self.sample_digest != self._hash_sample(again):
             return Survey(items, is_random=True, is_reproducible=False, signature=b"")
         return Survey(items, is_random, is_reproducible=True, signature=self.sample_digest)
 
     @cached_property
     def sample_digest(self) -> bytes:
         """A hash of a few items, which shows whether another process has built the same dataset."""
-        return self._hash_sampled_items()
+        return self._hash_sample(self._read_sample())
 
     @property
     def checksum(self) -> bytes:
@@ -138,12 +140,16 @@ class SiteDataset:
         issuer = [("issuer", self.issuer)] if self.issuer else []
         return hash_content([*facts, *loader, *find_class_names(self.dataset), *issuer])
 
-    def _hash_sampled_items(self) -> bytes:
+    def _list_sample(self) -> list[int]:
         count = len(self.dataset)
-        indices = np.linspace(0, count - 1, min(count, SAMPLED_ITEMS), dtype=int).tolist()
+        return [*map(int, np.linspace(0, count - 1, min(count, SAMPLED_ITEMS), dtype=int))]
+
+    def _read_sample(self) -> list[bytes]:
         with use_seed(1, self.generators):
-            digests = [hash_content(self._read_item(index)[1]) for index in indices]
-        return hash_content([count, digests, self.labels, self.patients])
+            return [hash_content(self._read_item(index)[1]) for index in self._list_sample()]
+
+    def _hash_sample(self, digests: Sequence[bytes]) -> bytes:
+        return hash_content([len(self.dataset), digests, self.labels, self.patients])
 
     def _read_item(self, index: int) -> tuple[object, object]:
         """Return an item, and the batch that holds only this item."""

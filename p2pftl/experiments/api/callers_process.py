@@ -1,6 +1,7 @@
 """Leave the process of a Python caller as it was before the call."""
 
 import faulthandler
+import gc
 import os
 import resource
 import sys
@@ -10,6 +11,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 
 from p2pftl.core.errors import explain_full_disk
 from p2pftl.core.utils.random_states import preserve_random_states
+from p2pftl.core.utils.resources import GC_THRESHOLD
 from p2pftl.learning.torch_setup import preserve_torch_settings
 from p2pftl.simulation.reaper import end_new_cleanup_process
 
@@ -36,6 +38,7 @@ def preserve_process() -> Iterator[None]:
             _restore.enter_context(preserve_random_states())
             _restore.enter_context(_preserve_gpu_random_states())
             _restore.enter_context(end_new_cleanup_process())
+            _restore.enter_context(_collect_garbage_less_often())
         _calls += 1
     try:
         yield
@@ -59,6 +62,18 @@ def _preserve_environment() -> Iterator[None]:
         for name in os.environ.keys() - before.keys():
             del os.environ[name]
         os.environ.update(before.items() - os.environ.items())
+
+
+@contextmanager
+def _collect_garbage_less_often() -> Iterator[None]:
+    """Spare a run the collections that would each walk all of torch, and all its items."""
+    before = gc.get_threshold()
+    if 0 < before[0] < GC_THRESHOLD:  # at 0, the caller has switched the collector off
+        gc.set_threshold(GC_THRESHOLD)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
 
 
 @contextmanager
