@@ -1,15 +1,17 @@
 """Time the part of a round that is not arithmetic, in this checkout and in another.
 
-python -m benchmarks.overhead [--jobs head head-ray gossip fedavg] [--base CHECKOUT] [--repeat 3]
-[--out FILE.json]
+python -m benchmarks.overhead [--jobs head head-ray head-start gossip fedavg] [--base CHECKOUT]
+[--repeat 3] [--out FILE.json]
 
 - head: 16 twins gossip a head on a frozen ResNet-18 from the Hugging Face Hub, in one process. The
   reference is the same work in plain PyTorch, on features that are in memory.
 - head-ray: the same with an actor for each twin.
+- head-start: the whole process of `head` with one round, and with its features in the cache. It
+  has no reference but the base.
 - gossip, fedavg: 6 twins exchange a ResNet-18, whose training changes one tensor. Each scores it on
   6 test sets. The reference is one copy of its parameters.
 
-A figure is the wall time of one twin's round, so the cores must be idle.
+The other figures are the wall time of one twin's round, so the cores must be idle.
 """
 
 import argparse
@@ -26,6 +28,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 import torch
 import torchvision
 from torch import Tensor, nn
@@ -35,7 +38,7 @@ import p2pftl
 from p2pftl.core.events import RoundDone
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 
-JOBS = ("head", "head-ray", "gossip", "fedavg")
+JOBS = ("head", "head-ray", "head-start", "gossip", "fedavg")
 TWINS = 16
 TRAIN, VALIDATION, TEST = 66, 17, 330  # images of a twin; all twins have the same test images
 STEPS = 5
@@ -46,7 +49,7 @@ RESNET_TWINS = 6
 RESNET_PARAMETERS = 11_187_000
 
 
-def run_head(executor: Any, out: Path) -> None:
+def run_head(executor: Any, out: Path, rounds: int = 40) -> None:
     """Gossip a head on images of noise."""
     generator = np.random.default_rng(1)
     arrays: dict[str, Any] = {}
@@ -61,7 +64,7 @@ def run_head(executor: Any, out: Path) -> None:
         model={"use": "timm/resnet18.a1_in1k", "size": 64},
         transfer="head",
         training={"lr": RATE, "steps": STEPS, "batch": BATCH},
-        **_list_options(40, executor, out),
+        **_list_options(rounds, executor, out),
     )
 
 
@@ -103,7 +106,10 @@ def _list_options(rounds: int, executor: str, out: Path) -> dict[str, Any]:
 
 
 def run_job(job: str, out: Path) -> float:
-    """Run a job in this process, and return the seconds of one twin's round."""
+    """Run a job in this process, and return the seconds of one twin's round, or of the start."""
+    if job == "head-start":
+        run_head("local", out, rounds=1)
+        return time.time() - psutil.Process().create_time()
     if job.startswith("head"):
         run_head("ray" if job == "head-ray" else "local", out)
     else:
@@ -203,9 +209,12 @@ def main() -> None:
     rows = []
     for job in chosen.jobs:
         figures: dict[str, list[float]] = {}
+        if job == "head-start":  # to fill the cache
+            for checkout in filter(None, (ROOT, chosen.base)):
+                measure(job, checkout)
         for _ in range(chosen.repeat):
             ours = measure(job, ROOT)
-            others = {"reference": time_reference(job)}
+            others = {} if job == "head-start" else {"reference": time_reference(job)}
             if chosen.base:
                 others["base"] = measure(job, chosen.base)
             figures.setdefault("ours_ms", []).append(1000 * ours)

@@ -1,7 +1,7 @@
 """Time a round of FedAvg on a GPU with p2pftl, a plain script, pfl and Flower.
 
 python -m benchmarks.gpu [--workloads silo paper many head] [--contenders plain pfl ...]
-[--rounds 6] [--repeat 1] [--device cuda] [--environments DIR] [--out FILE.json]
+[--rounds 6] [--repeat 1] [--device cuda] [--score-once] [--environments DIR] [--out FILE.json]
 
 All contenders train the same network with PyTorch's default precision. pfl and Flower get
 environments of their own, unless they are installed here; see `benchmarks.peers`. A figure is the
@@ -84,6 +84,7 @@ def main() -> None:
     options.add_argument("--rounds", type=int, default=6)
     options.add_argument("--repeat", type=int, default=1)
     options.add_argument("--device", choices=["cuda", "cpu"], default="cuda")
+    options.add_argument("--score-once", action="store_true", help="in p2pftl's own loop")
     options.add_argument("--environments", type=Path, help="keep the peers' environments here")
     options.add_argument("--out", type=Path)
     chosen = options.parse_args()
@@ -97,7 +98,7 @@ def main() -> None:
     rows: list[dict[str, Any]] = []
     with tempfile.TemporaryDirectory() as folder:
         for workload in chosen.workloads * chosen.repeat:
-            job = Job(workload, chosen.rounds, chosen.device)
+            job = Job(workload, chosen.rounds, chosen.device, scores_once=chosen.score_once)
             first = len(rows)
             for contender in chosen.contenders:
                 seconds = measure(contender, job, chosen.environments or Path(folder))

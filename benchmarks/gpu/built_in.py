@@ -43,6 +43,7 @@ def run(job: Job, options: list[str]) -> None:
         "transfer": "full",
         "training": {"lr": LR, "momentum": 0.0, "batch": BATCH, "epochs": 1},
         "compute": {"device": job.device},
+        "evaluate": {"every": job.rounds if job.scores_once else 1},
     }
     Path("scenario.yaml").write_text(yaml.safe_dump(scenario), encoding="utf-8")
     command = ["run", "scenario.yaml", "--executor", job.executor, "--out", "run", "--trust"]

@@ -103,6 +103,7 @@ class Job:
         marks: file that gets a line "round time" at the same point of every round
         executor: p2pftl's executor
         clients: Flower's clients that share the GPU at a time
+        scores_once: whether p2pftl's own loop scores only the last round, as pfl only the first
     """
 
     workload: str
@@ -111,6 +112,7 @@ class Job:
     marks: str = ""
     executor: Executor = "local"
     clients: int = 8
+    scores_once: bool = False
 
     @property
     def work(self) -> Workload:

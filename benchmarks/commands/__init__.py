@@ -1,0 +1,1 @@
+"""Times of the common commands for each kind of task."""
