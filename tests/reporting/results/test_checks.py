@@ -79,7 +79,7 @@ def test_comparison_names_the_runs_of_a_finding_unless_all_have_it() -> None:
     common, own, first, second = (Finding("E820", Level.WARNING, text) for text in "abcd")
     runs = {"x": [[common, own]] * 3, "y": [[common, first], [common], [common, second]]}
     texts = [finding.text for finding in merge_findings(runs)]
-    assert texts == ["a", "b (x. Similar: in 2 of 3 runs of y)"]
+    assert texts == ["a", "b (x; similar in 2 other runs of y)"]
 
 
 def test_comparison_has_one_finding_for_each_code_and_keeps_unrelated_facts() -> None:
@@ -90,6 +90,6 @@ def test_comparison_has_one_finding_for_each_code_and_keeps_unrelated_facts() ->
     model = {"x": make_runs("random", code="E840"), "y": make_runs("64 px", "32 px", code="E840")}
     joined = join_findings_by_code([*merge_findings(rising), *merge_findings(model)])
     assert [finding.code for finding in joined] == ["E835", "E840"]
-    assert joined[0].text == "x rose (in 1 of 2 runs of x. Similar: in 1 of 2 runs of y)"
+    assert joined[0].text == "x rose (in 1 of 2 runs of x; similar in 1 other run of y)"
     assert "random (x)" in joined[1].text
-    assert "64 px (in 1 of 2 runs of y. Similar: in 1 of 2 runs of y)" in joined[1].text
+    assert "64 px (in 1 of 2 runs of y; similar in 1 other run of y)" in joined[1].text

@@ -1,12 +1,13 @@
 """Merge the findings of a comparison's runs into one list."""
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 
 from p2pftl.core import codes
 from p2pftl.core.findings import Finding, Level
+from p2pftl.core.utils.terminal_text import format_count
 
 RunFindings = Sequence[Finding]
 
@@ -42,19 +43,24 @@ def merge_findings(
         subject = _NUMBER.sub("", finding.text) if finding.code in _GENERAL_CODES else ""
         groups[finding.code, finding.level, subject].append(finding)
     for first, *similar in groups.values():
-        place = _describe_runs(runs_by_variant, {first})
-        if similar:  # their twins and numbers differ, so the text must not be said of them
-            place += f". Similar: {_describe_runs(runs_by_variant, set(similar))}"
+        place = _describe_runs(runs_by_variant, first)
+        others = Counter(
+            variant
+            for variant, runs in runs_by_variant.items()
+            for run in runs
+            if first not in run and any(finding in run for finding in similar)
+        )
+        if others:  # their twins and numbers differ, so the text must not be said of them
+            runs = format_count(others.total(), "other run")
+            place += f"; similar in {runs} of {', '.join(others)}"
         yield replace(first, text=f"{first.text} ({place})")
 
 
-def _describe_runs(
-    runs_by_variant: Mapping[str, Sequence[RunFindings]], findings: Set[Finding]
-) -> str:
-    """Name the runs that have any of the findings, as in "ring; in 1 of 3 runs of star, line"."""
+def _describe_runs(runs_by_variant: Mapping[str, Sequence[RunFindings]], finding: Finding) -> str:
+    """Name the runs that have a finding, as in "ring; in 1 of 3 runs of star, line"."""
     variants_by_share: defaultdict[str, list[str]] = defaultdict(list)
     for variant, runs in runs_by_variant.items():
-        count = sum(not findings.isdisjoint(run) for run in runs)
+        count = sum(finding in run for run in runs)
         if count:
             share = "" if count == len(runs) else f"in {count} of {len(runs)} runs of "
             variants_by_share[share].append(variant)
