@@ -77,7 +77,8 @@ class MatrixChart:
         largest = float(np.abs(np.nan_to_num(tints)).max()) or 1.0
         top = largest if self.kind in ("weights", "values") else 1.0
         # Fade to transparent instead of white, so that the chart also suits a dark page.
-        colours = [(BLUE, 0.06), (BLUE, 1.0)]
+        # Stop at about half, so that the page's text colour stands out from every cell.
+        colours = [(BLUE, 0.04), (BLUE, 0.55)]
         levels = LinearSegmentedColormap.from_list("", to_rgba_array(colours), COLOUR_LEVELS)
         mesh = axes.pcolormesh(tints, cmap=levels, vmin=0.0, vmax=top, ec="white", lw=0.5)
         _add_colour_bar(axes, mesh, self.labels[2])
@@ -86,8 +87,7 @@ class MatrixChart:
         if _measure_lines(list(texts.values())) <= characters + 0.5:
             font: dict[str, Any] = {"size": 8 if characters > 8 else 6, "ha": "center"}
             for (row, column), text in texts.items():
-                colour = "white" if abs(tints[row, column]) > 0.72 * top else "black"
-                axes.text(column + 0.5, row + 0.5, text, color=colour, va="center", **font)
+                axes.text(column + 0.5, row + 0.5, text, va="center", **font)
 
     def _label_axes(self, axes: Axes) -> float:
         """Write the names of rows and columns, and return how many characters fit in a cell."""

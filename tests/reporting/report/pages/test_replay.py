@@ -3,13 +3,12 @@
 from dataclasses import replace
 
 import pytest
-from playwright.sync_api import sync_playwright
 
 from p2pftl.core import events
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.report.pages.replay import STEPS, build_replay
 from p2pftl.reporting.results.finished_run import load_run
-from tests.support.dashboard import BROWSER, BROWSER_TIMEOUT_MS
+from tests.support.dashboard import BROWSER_TIMEOUT_MS
 from tests.support.reporting.run_reports import measure_replay, recorded
 from tests.support.reporting.staged import staged
 
@@ -33,14 +32,6 @@ def stage_run():
 
 
 STREAM = stage_run()
-
-
-@pytest.fixture(scope="module")
-def browser():
-    if BROWSER is None:
-        pytest.skip("needs Chromium")
-    with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=BROWSER, timeout=BROWSER_TIMEOUT_MS)
 
 
 def open_report(browser, folder, stream=STREAM, **options):
