@@ -3,16 +3,18 @@
 import pytest
 
 import p2pftl
+from p2pftl.reporting.report.figures.figure import Figure
 from tests.support.dashboard import BROWSER_TIMEOUT_MS
 from tests.support.reporting import layout
 from tests.support.textbook import write_textbook_scenario
 
-pytestmark = [pytest.mark.slow, pytest.mark.charts]
+pytestmark = pytest.mark.slow
 
 PHONE = 390  # pixels
 A4 = 718  # pixels between margins of 1 cm
 LEAST_CONTRAST = 4.5  # WCAG 2, level AA
 PAGES = ["comparison", "report", "scanner"]
+DRAW = Figure.to_html  # the mark `charts` would come too late for a module's fixture
 
 
 @pytest.fixture(scope="module")
@@ -20,10 +22,10 @@ def pages(tmp_path_factory):
     folder = tmp_path_factory.mktemp("pages")
     file = write_textbook_scenario(folder, seed=1, rounds=2, device={})
     methods = ["gossip", "fedavg", "local"]
-    comparison = p2pftl.compare(
-        file, methods=methods, seeds=2, jobs=1, out=folder / "c", quiet=True
-    )
-    p2pftl.run("quickstart", out=folder / "run", quiet=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Figure, "to_html", DRAW)
+        comparison = p2pftl.compare(file, methods=methods, seeds=2, jobs=1, out=folder / "c")
+        p2pftl.run("quickstart", out=folder / "run")
     files = comparison.report, folder / "run/report.html", folder / "run/twins/ct-01.html"
     return dict(zip(PAGES, files, strict=True))
 
@@ -67,6 +69,7 @@ def test_phone_shows_the_verdicts_without_scrolling(browser, pages):
 @pytest.mark.parametrize("name", PAGES)
 def test_every_text_stands_out_from_its_ground(browser, pages, name, scheme):
     page = open_page(browser, pages[name], 1300, color_scheme=scheme)
+    assert page.locator(".chart svg text").count()
     assert layout.list_faint_texts(page, LEAST_CONTRAST) == {}
 
 
