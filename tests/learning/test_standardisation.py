@@ -160,6 +160,20 @@ def test_convergence_check_warns_when_loss_still_improves_in_last_rounds(losses,
 
 
 @pytest.mark.parametrize(
+    ("scores", "is_flagged"),
+    [
+        ([0.5, 0.6, 0.7, 0.74, 0.77, 0.8, 0.82, 0.83], True),
+        ([0.5, 0.8, 0.7, 0.8, 0.72, 0.79, 0.74, 0.83], False),
+        ([0.85, 0.852, 0.851, 0.856], False),
+    ],
+    ids=["rising", "wandering", "flat"],
+)
+def test_convergence_check_takes_no_lucky_last_score_for_progress(scores, is_flagged):
+    history = {round: {"a": {"accuracy": score}} for round, score in enumerate(scores)}
+    assert bool(describe_late_gain(history, CLASSIFICATION_METRICS["accuracy"])) == is_flagged
+
+
+@pytest.mark.parametrize(
     ("settings", "expected"),
     [
         ([], (True, 200, True)),

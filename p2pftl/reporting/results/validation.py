@@ -16,6 +16,7 @@ Other tasks are checked with fixed thresholds on the twins' mean of the leading 
 
 import math
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from statistics import fmean
 from typing import Any
 
@@ -32,10 +33,11 @@ COLLAPSED_SHARE = 2 / 3
 MIN_FALL = 0.2
 COLLAPSED_ERROR_FACTOR = 3.0
 CONVERGED_LOSS = 0.05  # leaves nothing to gain
-# A late gain is significant from 2 % of the score. In a slowly improving run, 0.2 % is enough if
-# the gain is also a tenth of the total gain.
+# A late gain is significant from 2 % of the score. In a slowly improving run, 1 % is enough if the
+# gain is also a tenth of the total gain, or 0.2 % of a loss, which is smoother.
 CLEAR_GAIN = 0.02
-LEAST_GAIN = 0.002
+LEAST_GAIN = 0.01
+LEAST_LOSS_GAIN = 0.002
 LATE_SHARE = 0.1
 
 _COLLAPSED = "the validation scores collapsed: the last models are far below earlier ones"
@@ -107,8 +109,12 @@ def describe_late_gain(history: Mapping[int, Scores], metric: Metric) -> str:
         return ""
     best = metric.best(earlier)
     margin = LATE_SHARE * abs(means[last] - means[min(means)])
-    margin = min(max(margin, LEAST_GAIN * abs(best)), CLEAR_GAIN * abs(best))
-    if not metric.is_better(means[last], best, margin):
+    least = LEAST_LOSS_GAIN if metric.key == "loss" else LEAST_GAIN
+    margin = min(max(margin, least * abs(best)), CLEAR_GAIN * abs(best))
+    # A curve that wanders may end on its best value by chance, so its largest fall counts too.
+    late = [means[round] for round in sorted(means)][(len(means) - 1) // 4 :]
+    falls = (metric.improvement(later, before) for before, later in pairwise(late))
+    if not metric.is_better(means[last], best, max(margin, max(falls) / 2)):
         return ""
     since = max(round for round, mean in means.items() if mean == best)
     rounds = "round" if last - since == 1 else f"{last - since} rounds"
