@@ -46,7 +46,9 @@ class Finishing(Validated):
         return replace(self, last_round=round)
 
 
-def make_toy(pace: Synchronous | Asynchronous, rounds: int = ROUNDS) -> Toy:
+def make_toy(
+    pace: Synchronous | Asynchronous, rounds: int = ROUNDS, *, has_cloud: bool = True
+) -> Toy:
     """Return a run with a bit of everything, whose models stop getting better."""
     return toy(
         rounds=rounds,
@@ -58,7 +60,7 @@ def make_toy(pace: Synchronous | Asynchronous, rounds: int = ROUNDS) -> Toy:
             Leave("ct-05", 6.3),
             Crash("ct-06", 15.2, 1.5),
         ),
-        cloud=CloudSettings(every=3, wait=2.0, deadline=1.0),
+        cloud=CloudSettings(every=3, wait=2.0, deadline=1.0) if has_cloud else None,
         rate=0.2,
         speeds={"ct-01": 0.8, "ct-08": 1.3},
         task=partial(Finishing, last_round=rounds - 1),
@@ -129,7 +131,7 @@ def play_with_stop(
     "pace", keep_fast([Synchronous(4.0), Asynchronous()], Asynchronous()), ids=str
 )
 @pytest.mark.slow
-def test_early_stopped_run_equals_shorter_run_across_orderings_and_resumes(
+def test_early_stop_is_the_same_across_orderings_and_resumes(
     pace: Synchronous | Asynchronous, steps: int | None, shuffle: int | None, tmp_path: Path
 ) -> None:
     run = make_toy(pace)
@@ -138,16 +140,26 @@ def test_early_stopped_run_equals_shorter_run_across_orderings_and_resumes(
     assert early_end.rounds < ROUNDS
     ends = {event.twin: event.rounds for event in stopped.of(TwinDone)}
     assert {name for name, rounds in ends.items() if rounds != early_end.rounds} == {"ct-05"}
-
-    shorter = simulate(make_toy(pace, early_end.rounds), tmp_path / "shorter")
     stopped.events.remove(early_end)
-    assert stopped.events == shorter.events
-    assert stopped.digest == shorter.digest
 
     other = play_with_stop(run, tmp_path / "other", steps=steps, shuffle=shuffle)
     assert other.of(StoppedEarly) == [early_end]
     other.events.remove(early_end)
     assert other.digest == stopped.digest
+
+
+@pytest.mark.parametrize("pace", [Synchronous(4.0), Asynchronous()], ids=str)
+@pytest.mark.slow
+def test_early_stopped_gossip_equals_the_shorter_run(
+    pace: Synchronous | Asynchronous, tmp_path: Path
+) -> None:
+    # A cloud that knows the end from the start does not hold a straggler's upload for the next.
+    stopped = play_with_stop(make_toy(pace, has_cloud=False), tmp_path / "stopped")
+    (early_end,) = stopped.of(StoppedEarly)
+    shorter = simulate(make_toy(pace, early_end.rounds, has_cloud=False), tmp_path / "shorter")
+    stopped.events.remove(early_end)
+    assert stopped.events == shorter.events
+    assert stopped.digest == shorter.digest
 
 
 def test_early_stopping_triggers_after_patience_evaluations(tmp_path: Path) -> None:
