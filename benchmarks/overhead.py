@@ -109,7 +109,7 @@ def run_job(job: str, out: Path) -> float:
     """Run a job in this process, and return the seconds of one twin's round, or of the start."""
     if job == "head-start":
         run_head("local", out, rounds=1)
-        return time.time() - psutil.Process().create_time()
+        return time.time() - float(psutil.Process().create_time())
     if job.startswith("head"):
         run_head("ray" if job == "head-ray" else "local", out)
     else:

@@ -30,7 +30,7 @@ def embed() -> np.ndarray:
     import torch
 
     network = timm.create_model(MODEL, pretrained=True, num_classes=0).eval()
-    pixels = np.stack([Image.open(file).resize((SIZE, SIZE)) for file in FILES])
+    pixels = np.stack([np.asarray(Image.open(file).resize((SIZE, SIZE))) for file in FILES])
     images = torch.from_numpy(pixels)[:, None].expand(-1, 3, -1, -1)
     with torch.inference_mode():
         parts = [network((batch / 255 - 0.45) / 0.225) for batch in torch.split(images, BATCH)]

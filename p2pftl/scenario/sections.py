@@ -89,7 +89,8 @@ class CloudSection(Component):
             `deadline`, and at least 60 s
         deadline: how long the cloud waits for missing uploads after the first one arrives, in
             virtual seconds. With null, a simulation waits long enough for the slowest twin and link
-            (at least 30 s), and a live run waits 30 s
+            (at least 30 s), and a live run waits 30 s. An upload that has missed it waits half as
+            long for others
         links: the links between the cloud and the twins, or null to use the top-level `links`
         fraction: fraction of the twins that is sampled at random for each upload, rounded to at
             least one twin. Only these train and send a model. The others sleep until they
