@@ -44,7 +44,7 @@ TRAINED = {
 PLAIN = {"new": "new", "run": "run", "compare": "run", "predict": "predict"}
 
 
-def time_python(arguments: Sequence[str], folder: Path) -> float:
+def measure_cpu_time(arguments: Sequence[str], folder: Path) -> float:
     """Return the CPU seconds of a Python process and its children."""
     before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
     variables: dict[str, Any] = {"PYTHONPATH": str(ROOT), "P2PFTL_CACHE": str(folder / "cache")}
@@ -75,12 +75,14 @@ def measure(task: str, images: int, steps: Sequence[str], folder: Path) -> Itera
         elif step == "new":
             arguments += ["--task", task, *TASKS[task]]
         row: dict[str, Any] = {"task": task, "images": images, "step": step}
-        row["cpu_s"] = time_python(arguments, folder)
+        row["cpu_s"] = measure_cpu_time(arguments, folder)
         if step == "new":
             method = shorten_scenario(folder / "s.yaml", task)
         if task not in TRAINED and (script := PLAIN.get(step.partition("-")[0])):
             if script not in plain:
-                plain[script] = time_python(["-m", "benchmarks.commands.plain", script], folder)
+                plain[script] = measure_cpu_time(
+                    ["-m", "benchmarks.commands.plain", script], folder
+                )
             row |= {"plain_s": plain[script], "ratio": row["cpu_s"] / plain[script]}
         yield row
 
